@@ -15,7 +15,8 @@ from typing import Literal, TypeAlias
 
 import structlog
 
-from meshnode.errors import NoLeader
+from meshnode.core.runtime.lifetime import Lifetime
+from meshnode.errors import Closed, NoLeader
 
 log = structlog.get_logger("meshnode.state")
 
@@ -35,6 +36,7 @@ class Freshness:
         self.is_known = False  # stale or current
         self.is_synced = False  # it has been current at least once
         self.divergence: str | None = None  # why the copy must not be served, and what to do
+        self.lifetime = Lifetime()  # ends when the copy's owner is offline, so that no update can follow
         self._follow = follow
         self._outage = outage
         self._synced = asyncio.Event()
@@ -89,7 +91,8 @@ class Freshness:
         """Wait a limited time for the first sync. In an outage that outlasts the grace period, return immediately."""
         if self.is_synced:
             return
-        self._follow()
+        if not self.lifetime.is_closed:
+            self._follow()
         await self._wait_synced(self._grace_left_s())
         if self._outage() is None:
             await self._wait_synced(CATCH_UP_S)
@@ -98,6 +101,7 @@ class Freshness:
         """Wait as `wait` does. Raises NoLeader if the state is unknown, and logs one warning if it is stale."""
         await self.wait()
         if not self.is_known:
+            self.lifetime.check()
             raise self.error()
         self.check()
 
@@ -118,6 +122,6 @@ class Freshness:
 
     async def _wait_synced(self, timeout_s: float) -> None:
         if timeout_s > 0:
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(timeout_s):
+            with contextlib.suppress(TimeoutError, Closed):
+                async with self.lifetime.guard(), asyncio.timeout(timeout_s):
                     await self._synced.wait()

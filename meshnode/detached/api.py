@@ -297,7 +297,8 @@ class RunHandle:
                 async with asyncio.timeout(timeout_s):
                     while (record := self._record()).status in ACTIVE:
                         changed.clear()
-                        await changed.wait()
+                        async with self._mesh.state.freshness.lifetime.guard():
+                            await changed.wait()
         except TimeoutError:
             raise MeshTimeout(f"run {self.id} has not ended after {timeout_s:g} s; it continues") from None
         return record

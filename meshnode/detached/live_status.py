@@ -75,7 +75,7 @@ class StatusFollower:
                 if status != last:
                     yield (last := status)
                 with suppress(TimeoutError):
-                    async with asyncio.timeout(timeout_s):
+                    async with self._mesh.state.freshness.lifetime.guard(), asyncio.timeout(timeout_s):
                         await self._wake.wait()
 
     async def _status(

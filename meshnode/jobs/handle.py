@@ -48,6 +48,7 @@ class JobHandle(RunHandle):
 
     async def may_write(self) -> bool:
         """Return whether more output or files may come: the job is active, or has not finished stopping."""
+        self._mesh.state.freshness.lifetime.check()
         return self.status in ACTIVE or await self._is_stopping()
 
     async def _add_prices(self, prices: Prices) -> None:

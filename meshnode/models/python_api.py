@@ -5,7 +5,7 @@ Each function takes a backend, `ask`: a node's model service, or a worker's or c
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
+from collections.abc import AsyncGenerator, Iterable, Mapping, Sequence
 from typing import Any, SupportsFloat, TypeAlias
 
 import msgspec
@@ -74,7 +74,7 @@ async def stream(
     timeout_s: float | None = None,
     reuse: bool | None = None,
     **fields: Any,
-) -> AsyncIterator[str]:
+) -> AsyncGenerator[str, None]:
     """Send a chat request and yield the response text as it arrives."""
     model = _observed_model(model, fields)
     body = {"messages": _as_messages(messages), **fields, "stream": True}

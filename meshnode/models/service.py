@@ -22,6 +22,7 @@ import structlog
 
 from consensus.machines.ledger import NANO, NONE, Rules
 from meshnode.core.config.models import ModelConfigSource, ModelSettings, limits_of, settings_of
+from meshnode.core.runtime.lifetime import Lifetime
 from meshnode.core.tracing import SpanRecorder
 from meshnode.errors import ConfigError, MeshError, MeshTimeout, UnknownMethod
 from meshnode.mesh import Caller, Mesh
@@ -102,6 +103,7 @@ class Models:
         spans: SpanRecorder | None = None,
     ) -> None:
         self._mesh = mesh
+        self.lifetime = Lifetime()  # of the Python API's requests
         self._node_id = node_id
         self._config = config
         self._spans = spans
@@ -246,15 +248,17 @@ class Models:
         For timeout_s and reuse, see `Call`. Raises BudgetUsedUp and the errors of `ask`. An error response becomes
         InvalidInput, Overloaded or RemoteError with the server's message.
         """
-        return await python_api.chat(self.ask, model, messages, **fields)
+        async with self.lifetime.guard():
+            return await python_api.chat(self.ask, model, messages, **fields)
 
     def stream(self, model: str, messages: Messages, **fields: Any) -> AsyncIterator[str]:
         """Like `chat`, but yield the text as it arrives. Closing or dropping the iterator stops generation."""
-        return python_api.stream(self.ask, model, messages, **fields)
+        return self.lifetime.guard_each(python_api.stream(self.ask, model, messages, **fields))
 
     async def embed(self, model: str, texts: str | Sequence[str], **fields: Any) -> list[list[float]]:
         """Return one embedding per text. Raises the same errors as `chat`."""
-        return await python_api.embed(self.ask, model, texts, **fields)
+        async with self.lifetime.guard():
+            return await python_api.embed(self.ask, model, texts, **fields)
 
     def offers(self) -> list[tuple[str, Offer]]:
         """Return (node id, offer) for every local and remote endpoint, sorted by model."""

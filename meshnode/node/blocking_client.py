@@ -5,10 +5,10 @@ from __future__ import annotations
 import asyncio
 import sys
 import threading
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from importlib import import_module
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, TypeVar, Unpack, overload
+from typing import TYPE_CHECKING, Any, Unpack, overload
 
 import msgspec
 import structlog
@@ -17,7 +17,8 @@ from meshnode.core.config.node import Config
 from meshnode.core.host.join_settings import NODE_STOPPED, settings_for_saved_mesh
 from meshnode.core.host.node_registry import LocalNode, running
 from meshnode.core.runtime.event_loop import new_loop
-from meshnode.core.runtime.loop_thread import LoopThread
+from meshnode.core.runtime.loop_thread import LoopThread, call_now
+from meshnode.core.runtime.streams import BlockingStream
 from meshnode.detached.blocking_api import BlockingDetachedRuns
 from meshnode.errors import AppError, ConfigError, InvalidInput
 from meshnode.evaluation.dataset import Examples
@@ -26,11 +27,13 @@ from meshnode.evaluation.promoted_state import promotion_for_run
 from meshnode.evaluation.scheduler.eligible_nodes import versions_of
 from meshnode.integrations.dspy_provider import bind_gateway_socket, named_run, offer
 from meshnode.jobs.blocking_api import BlockingJobs
-from meshnode.mesh import Member
+from meshnode.mesh import Member, MemberChange
 from meshnode.models.blocking_api import BlockingModels
 from meshnode.models.gateway_address import GatewayAddress
 from meshnode.models.node_services import NodeServices
 from meshnode.node import Node
+from meshnode.node.blocking_demos import BlockingDemos
+from meshnode.node.blocking_events import BlockingEvents
 from meshnode.node.job_client import is_in_job
 from meshnode.node.join_progress import report_join_progress
 from meshnode.node.live_topics import BlockingLiveTopics
@@ -63,8 +66,6 @@ if TYPE_CHECKING:
 
 log = structlog.get_logger("meshnode")
 
-T = TypeVar("T")
-
 
 class BlockingMesh:
     """A node that blocking code can use, from any thread: `with meshnode.connect(…) as mesh`.
@@ -86,6 +87,8 @@ class BlockingMesh:
         except BaseException:
             self._loop.close()
             raise
+        self._events = BlockingEvents(self._run, self._node.events, self._node._lifetime)
+        self._closing = threading.RLock()
         self._stop_offering = offer(self._start_private_gateway, self._services)
 
     @property
@@ -95,7 +98,26 @@ class BlockingMesh:
 
     def members(self) -> list[Member]:
         """All known members, sorted by name."""
-        return self._run(self._now(self._node.members))
+        return self._run(call_now(self._node.members))
+
+    def watch(self) -> BlockingStream[MemberChange]:
+        """Iterate over all subsequent membership changes, in order, until the stream or the mesh is closed."""
+        return BlockingStream(self._run, self._run(call_now(self._node.watch)))
+
+    def status(self) -> dict[str, Any]:
+        """Return the leader, the voters and this client's channels; see `Node.status`."""
+        self._run(self._node.mesh.state.freshness.wait())  # a client learns of Raft only once it follows the state
+        return self._run(call_now(self._node.status))
+
+    @property
+    def events(self) -> BlockingEvents:
+        """Broadcast events (`send`) and queries (`query`), and listen to them."""
+        return self._events
+
+    @property
+    def demos(self) -> BlockingDemos:
+        """Demo selection by consensus: `mesh.demos.select("qa", train, k=8)`."""
+        return BlockingDemos(self._run, self._node.demos)
 
     @property
     def variables(self) -> BlockingVariables:
@@ -188,7 +210,7 @@ class BlockingMesh:
         return not self._serving_members()
 
     def _serving_members(self) -> list[Member]:
-        members = self._run(self._now(self._node._app_mesh.members))
+        members = self._run(call_now(self._node._app_mesh.members))
         return [member for member in members if member.programs and member.state == "alive"]
 
     def call(self, peer: str, method: str, args: Any = None, *, timeout_s: float | None = None) -> Any:
@@ -345,16 +367,21 @@ class BlockingMesh:
         return self._run(self._node.run_pipeline(pipeline, inputs, **options))
 
     def close(self) -> None:
-        """Leave the mesh and stop the thread; safe to call twice."""
-        if self._loop.is_closed or self._loop.is_inherited:  # an exiting forked child must not close its parent's mesh
+        """Leave the mesh and stop the thread; safe to call twice, and from several threads."""
+        if self._loop.is_inherited:  # an exiting forked child must not close its parent's mesh
             return
-        self._stop_offering()
-        if self._shared_cache is not None:
-            self._shared_cache.close()
-        try:
-            self._run(self._leave())
-        finally:
-            self._loop.close(self._leave())
+        if threading.current_thread() is self._loop.thread:
+            raise self._loop.deadlock_error()
+        with self._closing:
+            if self._loop.is_closed:
+                return
+            self._stop_offering()
+            if self._shared_cache is not None:
+                self._shared_cache.close()
+            try:
+                self._run(self._leave())
+            finally:
+                self._loop.close(self._leave())
 
     async def _leave(self) -> None:
         if self._gateway is not None:
@@ -389,10 +416,6 @@ class BlockingMesh:
         self._gateway, reach = loopback_gateway(self._node.models, bind_gateway_socket())
         self._submit(self._gateway.start())
         return reach
-
-    @staticmethod
-    async def _now(read: Callable[[], T]) -> T:
-        return read()
 
 
 def connect(*seeds: str, app: App | str | None = None, **settings: Any) -> BlockingMesh:

@@ -22,6 +22,7 @@ from meshnode.cluster.security.factory import open_security
 from meshnode.cluster.security.key_rotation import RotationParticipant, RotationStep
 from meshnode.core.host.inherited_settings import MESH_WIDE_SETTINGS
 from meshnode.core.node_identity import PEERS_FILE, Identity, load_mesh_id
+from meshnode.core.runtime.lifetime import Lifetime
 from meshnode.core.runtime.task_supervisor import Supervisor
 from meshnode.core.tracing import SpanRecorder
 from meshnode.errors import MeshError
@@ -65,6 +66,7 @@ class CoreAssembly(msgspec.Struct, frozen=True, kw_only=True):
     spans: SpanRecorder | None
     fail: Callable[[Exception], None]
     stack: AsyncExitStack
+    lifetime: Lifetime
 
     async def make(
         self, profile: Profile, declared: Mapping[str, Variable[Any]], tls: ServerTls | None = None
@@ -87,6 +89,8 @@ class CoreAssembly(msgspec.Struct, frozen=True, kw_only=True):
         self.dispatch.on_left(replication.lost)
         backend = NodeStateBackend(config.variables_url, self.mesh, self.spans, role=config.role)
         self.stack.push_async_callback(backend.close)
+        for dependent in (live, replication.freshness.lifetime, backend.state.freshness.lifetime):
+            self.lifetime.attach(dependent)
         self.mesh.track_writes_in(backend.state)
         self.mesh.attach_slots(slots)
         self.mesh.serve(DeliveryBarrier, lambda _, __: True)
@@ -105,7 +109,7 @@ class CoreAssembly(msgspec.Struct, frozen=True, kw_only=True):
             slots=slots,
             live=live,
             former_mesh=self.former_mesh,
-            events=NodeEvents(membership.events),
+            events=NodeEvents(membership.events, self.lifetime),
             replication=replication,
             home=backend,
             variables=Variables(backend.state, declared, self.name, mismatch=backend.mismatch),

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import AsyncIterator, Coroutine, Mapping
+from collections.abc import Coroutine, Mapping
 from contextlib import AsyncExitStack
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Literal, Self
@@ -22,9 +22,11 @@ from meshnode.core.config.secrets import secret_values
 from meshnode.core.host import failed_writes
 from meshnode.core.logs import log_as_a_library, log_context, register_node_context
 from meshnode.core.node_identity import Identity, load_identity
+from meshnode.core.runtime.lifetime import Lifetime
+from meshnode.core.runtime.streams import Stream
 from meshnode.core.text.redaction import register_secret
 from meshnode.core.tracing import SpanRecorder
-from meshnode.errors import ConfigError, JoinError, MeshError
+from meshnode.errors import Closed, ConfigError, JoinError, MeshError
 from meshnode.mesh import Member, MemberChange
 from meshnode.node.admission import Admission
 from meshnode.node.core_assembly import CoreAssembly
@@ -82,6 +84,7 @@ class CoreNode:
         self._stack: AsyncExitStack | None = None
         self._serving = self._joined = False
         self._left = asyncio.Event()
+        self._lifetime = Lifetime()  # ends together with `_left`
         self._leaving = False
         self._failure: Exception | None = None
         self._stopping: asyncio.Task[None] | None = None
@@ -95,6 +98,7 @@ class CoreNode:
         if self._stack is not None:
             raise MeshError("this node was already started; create a new one")
         self._stack = AsyncExitStack()
+        self._stack.callback(self.directory.lifetime.close)
         self._stack.callback(register_node_context(self._log_fields))
         try:
             if self.config.data_dir is not None:
@@ -105,12 +109,17 @@ class CoreNode:
                 self._stack.push_async_callback(asyncio.to_thread, export(self.spans, self.config.otlp))
             await self._assemble(self._assembly(self._stack))
             await self._stack.enter_async_context(self._failed_writes.retrying())
-            await self._join()
-            if isinstance(self._failure, JoinError):
-                raise self._failure
+            async with self._lifetime.guard():
+                await self._join()
+            self._lifetime.check()
             self._stack.enter_context(serving_declarations(self.variables))
-        except BaseException:
+        except BaseException as error:
+            self._mark_left()
+            if self._stopping is not None:  # components must close one at a time
+                await asyncio.wait([self._stopping])
             await self._stack.aclose()
+            if isinstance(error, Closed) and self._failure is not None:
+                raise self._failure from None
             raise
         self._serving = self._joined = True
         log.info("serving", node=self.name, node_id=self.node_id, mesh=self.mesh_id, gossip=self.ready["gossip"])
@@ -139,6 +148,7 @@ class CoreNode:
             spans=self.spans,
             fail=self.fail,
             stack=stack,
+            lifetime=self._lifetime,
         )
 
     async def leave(self, *, force: bool = False) -> dict[str, Any]:
@@ -178,7 +188,11 @@ class CoreNode:
             timeout_s = drain_timeout_s(self.config, graceful=self._stopping is None)
             await Drain(self._parts, self.dispatch, self._admission).run(timeout_s)
             await self._parts.go_offline()
+        self._mark_left()
+
+    def _mark_left(self) -> None:
         self._left.set()
+        self._lifetime.close()
 
     async def wait_left(self) -> None:
         """Wait until the node has left. Raises its fatal error, if any."""
@@ -193,7 +207,7 @@ class CoreNode:
             # Log now, because shutdown may be slow or cut short.
             log.error("fatal error", error=str(error), exc_info=None if isinstance(error, MeshError) else error)
             self._failure = error
-        self._left.set()
+        self._mark_left()
         if isinstance(error, JoinError) and self._joined:  # a rejected node must not acknowledge another write
             self._begin_stop()
 
@@ -261,9 +275,9 @@ class CoreNode:
         """All known members, this node included, sorted by name."""
         return self.directory.members()
 
-    def watch(self) -> AsyncIterator[MemberChange]:
-        """Stream all subsequent membership changes, in order."""
-        return self.directory.watch()
+    def watch(self) -> Stream[MemberChange]:
+        """Stream all subsequent membership changes, in order, until the stream is closed or the node stops."""
+        return self._lifetime.attach(self.directory.watch())
 
     def status(self) -> dict[str, Any]:
         """Return the state of Raft and the channels. Nodes appear as ids; `leader` is None if unknown."""
@@ -371,5 +385,6 @@ class CoreNode:
         try:
             await self.drain()
         finally:
+            self._mark_left()
             if self._stack is not None:
                 await self._stack.aclose()

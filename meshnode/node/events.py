@@ -14,6 +14,7 @@ import structlog
 
 from channels.text import readable
 from meshnode.cluster.membership.user_events import Events
+from meshnode.core.runtime.lifetime import Lifetime
 from meshnode.core.serialization import pack, unpack
 from meshnode.errors import InvalidInput, MeshError
 from meshnode.node.dispatch import Context
@@ -26,14 +27,16 @@ Listener = Callable[[Any, Context], Any]  # (payload, context); plain or async, 
 class NodeEvents:
     """The API behind `node.events`. Limits: 64 characters per name, 512 bytes per payload, 1000 per response."""
 
-    def __init__(self, events: Events) -> None:
+    def __init__(self, events: Events, lifetime: Lifetime) -> None:
         self._events = events
+        self._lifetime = lifetime
 
     def send(self, name: str, payload: Any = None) -> None:
         """Broadcast an event to all members, including this one, without waiting.
 
-        Raises TooLarge, Overloaded if the queue is full, or InvalidInput for an unserializable payload.
+        Raises Closed, TooLarge, Overloaded if the queue is full, or InvalidInput for an unserializable payload.
         """
+        self._lifetime.check()
         self._events.send(readable(name), pack(payload))
 
     async def query(self, name: str, payload: Any = None, *, timeout_s: float = 5.0) -> dict[str, Any]:
@@ -43,8 +46,10 @@ class NodeEvents:
         """
         if not 0 < timeout_s < math.inf:
             raise InvalidInput(f"timeout_s: must be above 0, got {timeout_s}")
+        async with self._lifetime.guard():
+            responses = await self._events.query(readable(name), pack(payload), timeout_s=timeout_s)
         answers = {}
-        for node_id, packed in (await self._events.query(readable(name), pack(payload), timeout_s=timeout_s)).items():
+        for node_id, packed in responses.items():
             try:
                 answers[node_id] = unpack(packed)
             except MeshError as error:

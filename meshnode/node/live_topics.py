@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import AsyncIterator, Callable, Iterator
-from contextlib import suppress
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
@@ -14,10 +13,11 @@ import structlog
 
 from meshnode.core.live.feeds import Source
 from meshnode.core.live.service import LiveValues, Topic
+from meshnode.core.runtime.loop_thread import Runner, call_now
+from meshnode.core.runtime.streams import BlockingStream, Stream
 from meshnode.core.serialization import pack, unpack
-from meshnode.errors import Closed, InvalidInput, MeshError, MeshTimeout, TooLarge
+from meshnode.errors import Closed, InvalidInput, MeshError, TooLarge
 from meshnode.node.member_directory import MemberDirectory
-from meshnode.state.blocking_api import Runner
 
 log = structlog.get_logger("meshnode.live")
 
@@ -114,11 +114,12 @@ class LiveTopics:
                 publication.expiry.cancel()
 
 
-class LiveSubscription(AsyncIterator[LiveUpdate]):
+class LiveSubscription(Stream[LiveUpdate]):
     """The updates of one topic. It buffers one per member. Close it, or use it in a `with` block."""
 
     def __init__(self, topic: str, directory: MemberDirectory) -> None:
         self._topic = topic
+        self._subject = f"the subscription to {topic!r}"
         self._directory = directory
         self._latest: dict[str, LiveUpdate] = {}
         self._unread: dict[str, LiveUpdate] = {}
@@ -129,19 +130,6 @@ class LiveSubscription(AsyncIterator[LiveUpdate]):
         """Return the current value of each member that has one, whether or not it has been read."""
         return list(self._latest.values())
 
-    async def get(self, timeout_s: float | None = None) -> LiveUpdate:
-        """Wait for the next update. Raises MeshTimeout, or Closed once the subscription has ended."""
-        try:
-            async with asyncio.timeout(timeout_s):
-                while self._on_close and not self._unread:
-                    self._wake.clear()
-                    await self._wake.wait()
-        except TimeoutError:
-            raise MeshTimeout(f"no update of {self._topic!r} within {timeout_s:g} s") from None
-        if not self._on_close:
-            raise Closed(f"the subscription to {self._topic!r} has ended; subscribe again")
-        return self._unread.pop(next(iter(self._unread)))
-
     def close(self) -> None:
         """End the subscription and its iteration. Idempotent."""
         while self._on_close:
@@ -150,22 +138,12 @@ class LiveSubscription(AsyncIterator[LiveUpdate]):
         self._wake.set()
 
     async def __anext__(self) -> LiveUpdate:
-        try:
-            return await self.get()
-        except Closed:
-            raise StopAsyncIteration from None
-
-    def __enter__(self) -> LiveSubscription:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self.close()
-
-    async def __aenter__(self) -> LiveSubscription:
-        return self
-
-    async def __aexit__(self, *_: object) -> None:
-        self.close()
+        while self._on_close and not self._unread:
+            self._wake.clear()
+            await self._wake.wait()
+        if not self._on_close:
+            raise StopAsyncIteration
+        return self._unread.pop(next(iter(self._unread)))
 
     def _receive(self, node_id: str, body: bytes | None) -> None:
         try:
@@ -192,46 +170,20 @@ class BlockingLiveTopics:
 
     def publish(self, topic: str, value: Any, *, ttl_s: float | None = DEFAULT_TTL_S) -> None:
         """Replace this member's value of a topic; see `LiveTopics.publish`."""
-        self._run(_call(lambda: self._topics.publish(topic, value, ttl_s=ttl_s)))
+        self._run(call_now(lambda: self._topics.publish(topic, value, ttl_s=ttl_s)))
 
     def subscribe(self, topic: str, *, node: str | None = None) -> BlockingLiveSubscription:
         """Return an iterator over a topic's updates; see `LiveTopics.subscribe`."""
-        return BlockingLiveSubscription(self._run, self._run(_call(lambda: self._topics.subscribe(topic, node=node))))
+        return BlockingLiveSubscription(
+            self._run, self._run(call_now(lambda: self._topics.subscribe(topic, node=node)))
+        )
 
 
-class BlockingLiveSubscription(Iterator[LiveUpdate]):
+class BlockingLiveSubscription(BlockingStream[LiveUpdate]):
     """A thread-safe blocking version of `LiveSubscription`."""
 
-    def __init__(self, run: Runner, subscription: LiveSubscription) -> None:
-        self._run = run
-        self._subscription = subscription
+    _stream: LiveSubscription
 
     def latest(self) -> list[LiveUpdate]:
         """Return the current value of each member that has one."""
-        updates: list[LiveUpdate] = self._run(_call(self._subscription.latest))
-        return updates
-
-    def get(self, timeout_s: float | None = None) -> LiveUpdate:
-        """Wait for the next update. Raises MeshTimeout, or Closed once the subscription has ended."""
-        return self._run(self._subscription.get(timeout_s))
-
-    def close(self) -> None:
-        """End the subscription and its iteration. Idempotent."""
-        with suppress(Closed):
-            self._run(_call(self._subscription.close))
-
-    def __next__(self) -> LiveUpdate:
-        try:
-            return self.get()
-        except Closed:
-            raise StopIteration from None
-
-    def __enter__(self) -> BlockingLiveSubscription:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self.close()
-
-
-async def _call(function: Callable[[], Any]) -> Any:
-    return function()
+        return self._run(call_now(self._stream.latest))

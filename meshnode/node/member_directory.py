@@ -6,9 +6,11 @@ import asyncio
 import time
 from bisect import bisect_left, insort
 from collections import OrderedDict
-from collections.abc import AsyncIterator, Callable
+from collections.abc import Callable
 from weakref import WeakSet
 
+from meshnode.core.runtime.lifetime import Lifetime
+from meshnode.core.runtime.streams import Stream
 from meshnode.errors import Unreachable
 from meshnode.mesh import Member, MemberChange, MemberState
 
@@ -18,21 +20,31 @@ _PREFERENCE: dict[MemberState, int] = {"alive": 0, "suspect": 1, "left": 2, "dea
 MAX_CHANGES_PER_MEMBER = 8  # buffered changes per member
 
 
-class MemberWatch(AsyncIterator[MemberChange]):
-    """An ordered stream of membership changes, which ends when it is garbage-collected.
+class MemberWatch(Stream[MemberChange]):
+    """An ordered stream of membership changes, which ends when it is closed or garbage-collected.
 
     The buffer is bounded per member: updates without a state change are coalesced, and only the latest state changes
     are retained, starting from the state the reader last saw. A member that is added and removed unread is omitted.
     """
+
+    _subject = "the membership watch"
 
     def __init__(self) -> None:
         self._waiting: OrderedDict[int, MemberChange] = OrderedDict()  # in the order in which they came
         self._of: dict[str, list[int]] = {}  # pending sequence numbers by member, oldest first
         self._numbers = 0
         self._news = asyncio.Event()
+        self._is_closed = False
+
+    def close(self) -> None:
+        """Stop watching. Queued changes can still be read, and then the iteration ends."""
+        self._is_closed = True
+        self._news.set()
 
     def put(self, change: MemberChange) -> None:
         """Queue a change."""
+        if self._is_closed:
+            return
         member = change.member
         self._numbers = number = self._numbers + 1
         own = self._of.get(member.node_id)
@@ -59,6 +71,8 @@ class MemberWatch(AsyncIterator[MemberChange]):
     async def __anext__(self) -> MemberChange:
         """Wait for the next change."""
         while not self._waiting:
+            if self._is_closed:
+                raise StopAsyncIteration
             self._news.clear()
             await self._news.wait()
         _, change = self._waiting.popitem(last=False)
@@ -79,6 +93,7 @@ class MemberDirectory:
         self._by_name: dict[str, dict[str, Member]] = {}
         self._sorted: list[tuple[str, str]] = []  # (name, id), kept sorted because listing is frequent
         self._watches: WeakSet[MemberWatch] = WeakSet()
+        self.lifetime = Lifetime()  # of the watches; it outlasts the components that read them
         self._gone_at: dict[str, float] = {}  # monotonic time of each observed departure
 
     def apply(self, change: MemberChange) -> None:
@@ -137,7 +152,7 @@ class MemberDirectory:
 
     def watch(self) -> MemberWatch:
         """Return a stream of future changes; see `MemberWatch` for buffering."""
-        watch = MemberWatch()
+        watch = self.lifetime.attach(MemberWatch())
         self._watches.add(watch)
         return watch
 

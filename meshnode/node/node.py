@@ -7,8 +7,8 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import AsyncIterator, Iterable, Iterator, Mapping
-from contextlib import asynccontextmanager, contextmanager
+from collections.abc import AsyncIterator, Iterable, Mapping
+from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING, Any, Unpack, cast
 
 from msgspec.structs import replace
@@ -98,6 +98,7 @@ class Node(CoreNode):
         if self.app is None and (location := self._location or pushed_location(self.config)) is not None:
             await self._load_app(location)
         self._parts = await Assembly(core, self.app, self._http, self, self._selection_scope).make()
+        self._lifetime.attach(self.models.lifetime)
         MeshRuns(self, "peer").serve()
         self.active_evaluations.publish(self.mesh.live)
         if self._parts.http_listener is not None and self._http is not None:
@@ -187,7 +188,8 @@ class Node(CoreNode):
 
         Raises UnknownMethod, InvalidInput (it names the argument), MeshTimeout, Unreachable, or RemoteError.
         """
-        return await call_tool(self.mesh, peer, name, args, timeout_s=timeout_s)
+        async with self._lifetime.guard():
+            return await call_tool(self.mesh, peer, name, args, timeout_s=timeout_s)
 
     async def evaluate(self, program: str, examples: Examples, **options: Unpack[EvaluateOptions]) -> EvaluationResult:
         """Run every example through a program, on the mesh or locally, and score the predictions.
@@ -203,13 +205,10 @@ class Node(CoreNode):
         run store raise.
         """
         request = evaluation_request(program, await self._completed(program, options))
-        with (
-            self.active_evaluations.watch(program, request.on_progress) as note,
-            self._run_scope("evaluate", program),
-        ):
+        with self.active_evaluations.watch(program, request.on_progress) as note:
             request = replace(request, on_progress=note)
-            mesh = await self._mesh_for_run(program)
-            return await run_evaluation(mesh, program, examples, request, Pins(self.mesh, self.variables))
+            async with self._run_scope("evaluate", program) as mesh:
+                return await run_evaluation(mesh, program, examples, request, Pins(self.mesh, self.variables))
 
     async def race(
         self, program: str, examples: Examples, variants: Mapping[str, Mapping[str, Any]], **options: Any
@@ -222,8 +221,8 @@ class Node(CoreNode):
         on_progress = options.pop("on_progress", None)
         given = {label: await self._completed(program, {**options, **own}) for label, own in variants.items()}
         requests = {label: evaluation_request(program, one) for label, one in given.items()}
-        with self._run_scope("race", program):
-            mesh, pins = await self._mesh_for_run(program), Pins(self.mesh, self.variables)
+        async with self._run_scope("race", program) as mesh:
+            pins = Pins(self.mesh, self.variables)
             return await race_variants(mesh, program, examples, requests, pins, on_progress)
 
     async def optimize(
@@ -237,14 +236,11 @@ class Node(CoreNode):
         key, model or file, BudgetUsedUp if even the base was not scored, and anything that `evaluate` raises.
         """
         request = optimization_request(program, await self._completed(program, options))
-        with (
-            self.active_evaluations.watch(program, request.on_progress, OPTIMIZATION) as note,
-            self._run_scope("optimize", program),
-        ):
+        with self.active_evaluations.watch(program, request.on_progress, OPTIMIZATION) as note:
             request = replace(request, on_progress=note)
-            mesh = await self._mesh_for_run(program)
-            pins = Pins(self.mesh, self.variables)
-            return await run_optimization(mesh, program, examples, request, pins, self.models.ask)
+            async with self._run_scope("optimize", program) as mesh:
+                pins = Pins(self.mesh, self.variables)
+                return await run_optimization(mesh, program, examples, request, pins, self.models.ask)
 
     async def run_pipeline(self, pipeline: Pipeline, inputs: Mapping[str, Any], **options: Any) -> PipelineResult:
         """Run a graph of steps over the mesh, tracing each step as a span; see `meshnode.pipelines`."""
@@ -254,7 +250,8 @@ class Node(CoreNode):
                 "program by `ecosystems.call`"
             )
         mesh = self._view(None, ())
-        return await pipeline.run(mesh, inputs, **{"span": lambda name, _: within(self.spans, name), **options})
+        async with self._lifetime.guard():
+            return await pipeline.run(mesh, inputs, **{"span": lambda name, _: within(self.spans, name), **options})
 
     @property
     def _app_mesh(self) -> Mesh:
@@ -285,21 +282,22 @@ class Node(CoreNode):
         job = selecting_job.set(None if self.models.relay is None else JobSelections(self.mesh, self.app))
         payer = scored_run.set(os.environ.get(JOB_VARIABLE) or scored_run.get())
         try:
-            with self._run_scope("select", program):
-                yield await self._mesh_for_run(program), options
+            async with self._run_scope("select", program) as mesh:
+                yield mesh, options
         finally:
             scored_run.reset(payer)
             selecting_job.reset(job)
 
-    @contextmanager
-    def _run_scope(self, operation: str, program: str) -> Iterator[None]:
+    @asynccontextmanager
+    async def _run_scope(self, operation: str, program: str) -> AsyncIterator[Mesh]:
         with (
             within(self.spans, f"{operation} {program}"),
             self._failed_writes.active(),
             runs_in_mesh(self.mesh_id),
             self._running().slots.scheduling(program),
         ):
-            yield
+            async with self._lifetime.guard():
+                yield await self._mesh_for_run(program)
 
     def _running(self) -> NodeComponents:
         return cast("NodeComponents", super()._running())

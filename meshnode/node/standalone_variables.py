@@ -74,7 +74,7 @@ class VariablesAt:
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         self._forget()
-        await self._state.close()
+        await self._close()
 
     def __enter__(self) -> BlockingVariables:
         self._loop = LoopThread(
@@ -93,7 +93,7 @@ class VariablesAt:
     ) -> None:
         self._forget()
         try:
-            self._loop.run(self._state.close())
+            self._loop.run(self._close())
         finally:
             self._loop.close()
 
@@ -111,6 +111,10 @@ class VariablesAt:
         except BaseException:
             await self._state.close()
             raise
+
+    async def _close(self) -> None:
+        self._state.freshness.lifetime.close()
+        await self._state.close()
 
     def _forget(self) -> None:
         if self._seen is not None:

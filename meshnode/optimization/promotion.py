@@ -85,16 +85,17 @@ class Programs:
         """
         timeout_s = self._timeout_of(program) if timeout_s is None else timeout_s
         try:
-            return await call_program(
-                self._mesh,
-                program,
-                inputs,
-                state=state,
-                timeout_s=timeout_s,
-                user=user,
-                on_warning=on_warning,
-                distributed=distributed,
-            )
+            async with self._mesh.state.freshness.lifetime.guard():
+                return await call_program(
+                    self._mesh,
+                    program,
+                    inputs,
+                    state=state,
+                    timeout_s=timeout_s,
+                    user=user,
+                    on_warning=on_warning,
+                    distributed=distributed,
+                )
         except RemoteError as error:
             raise error.__cause__ or error from None
 

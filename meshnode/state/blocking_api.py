@@ -3,25 +3,19 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Coroutine, Iterator, Mapping
+from collections.abc import Mapping
 from contextlib import ExitStack
 from types import TracebackType
-from typing import Any, Protocol, TypeVar
+from typing import Any
 
+from meshnode.core.runtime.loop_thread import Runner as Runner
+from meshnode.core.runtime.loop_thread import call_now
+from meshnode.core.runtime.streams import BlockingStream
 from meshnode.core.task_context import SESSION_SETTING
+from meshnode.errors import Closed
 from meshnode.mesh import Consistency
 from meshnode.state.sessions import Session
 from meshnode.state.variables import WRITE_TIMEOUT_S, VariableChange, Variables, Watch
-
-T = TypeVar("T")
-
-
-class Runner(Protocol):
-    """Runs a coroutine on the node's loop and waits for it."""
-
-    def __call__(self, work: Coroutine[Any, Any, T]) -> T:
-        """Run the coroutine and return its result or raise its exception."""
-        ...
 
 
 class BlockingVariables:
@@ -64,12 +58,12 @@ class BlockingVariables:
     def describe(self) -> list[dict[str, Any]]:
         """Each variable's declaration, value and version; see `Variables.describe`."""
         self._run(self._variables.state.freshness.require_known())
-        return self._run(_now(self._variables.describe))
+        return self._run(call_now(self._variables.describe))
 
     @property
     def freshness(self) -> str:
         """Whether this process's copy is "current", "stale" or "unknown"."""
-        return self._run(_now(lambda: self._variables.freshness))
+        return self._run(call_now(lambda: self._variables.freshness))
 
     def history(self, name: str) -> list[VariableChange]:
         """Return a variable's recent changes, oldest first."""
@@ -84,28 +78,16 @@ class BlockingVariables:
         return BlockingWatch(self._run, self._run(begin()))
 
 
-class BlockingWatch(Iterator[VariableChange]):
-    """A blocking iterator over changes. Close it, or use it in a `with` block, to stop buffering."""
-
-    def __init__(self, run: Runner, watch: Watch) -> None:
-        self._run = run
-        self._watch = watch
+class BlockingWatch(BlockingStream[VariableChange]):
+    """A blocking stream of changes. Iteration raises Closed if the mesh closes before the watch does."""
 
     def __next__(self) -> VariableChange:
-        """Wait for the next change."""
-        return self._run(self._watch.__anext__())
-
-    def close(self) -> None:
-        """Stop watching."""
-        self._run(_now(self._watch.close))
-
-    def __enter__(self) -> BlockingWatch:
-        return self
-
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None:
-        self.close()
+        try:
+            return self.get()
+        except Closed:
+            if self._is_closed:
+                raise StopIteration from None
+            raise
 
 
 class BlockingSession:
@@ -139,7 +121,3 @@ class BlockingSession:
     ) -> None:
         self._around.close()
         self._run(self._session.stop())
-
-
-async def _now(act: Callable[[], T]) -> T:
-    return act()

@@ -12,12 +12,13 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import AsyncIterator, Callable, Mapping
+from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
 import msgspec
 
 from consensus.machines.variables import Change
+from meshnode.core.runtime.streams import Stream
 from meshnode.mesh import State
 
 MAX_WAITING_BYTES = 64 << 20
@@ -68,8 +69,10 @@ def public(change: Change, missed: Missed | None = None) -> VariableChange:
     )
 
 
-class Watch(AsyncIterator[VariableChange]):
+class Watch(Stream[VariableChange]):
     """An async iterator over changes, in order. It unsubscribes when closed or garbage collected."""
+
+    _subject = "the variable watch"
 
     def __init__(self, state: State, name: str | None, after: int) -> None:
         self._state = state
@@ -81,6 +84,8 @@ class Watch(AsyncIterator[VariableChange]):
         self._waiting_bytes = 0
         self._wakeup = asyncio.Event()
         self._stop: Callable[[], None] = lambda: None
+        self._is_closed = False
+        state.freshness.lifetime.attach(self)
 
     def listen(self, changes: list[Any]) -> None:
         """Queue applied changes. An empty list signals a snapshot restore, so the histories are read instead."""
@@ -105,12 +110,16 @@ class Watch(AsyncIterator[VariableChange]):
         return taken
 
     def close(self) -> None:
-        """Stop watching. Queued changes can still be read."""
+        """Stop watching. Queued changes can still be read, and then the iteration ends."""
+        self._is_closed = True
         self._stop()
+        self._wakeup.set()
 
     async def __anext__(self) -> VariableChange:
         """Wait for the next change."""
         while not self._waiting:
+            if self._is_closed:
+                raise StopAsyncIteration
             self._wakeup.clear()
             await self._wakeup.wait()
         change = self._waiting.popleft()

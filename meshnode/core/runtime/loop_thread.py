@@ -8,12 +8,25 @@ import threading
 from collections.abc import Awaitable, Callable, Coroutine
 from concurrent.futures import Future, InvalidStateError
 from contextlib import suppress
-from typing import Any, TypeVar
+from typing import Any, Protocol, TypeVar
 
-from meshnode.errors import Closed
+from meshnode.errors import Closed, InvalidInput
 
 T = TypeVar("T")
 GRACE_S = 5.0  # for cancelled calls to finish at close
+
+
+class Runner(Protocol):
+    """Runs a coroutine on the node's loop and waits for it."""
+
+    def __call__(self, work: Coroutine[Any, Any, T]) -> T:
+        """Run the coroutine and return its result or raise its exception."""
+        ...
+
+
+async def call_now(function: Callable[[], T]) -> T:
+    """Wrap a plain function for a `Runner`."""
+    return function()
 
 
 class LoopThread:
@@ -72,6 +85,9 @@ class LoopThread:
 
     def run(self, work: Coroutine[Any, Any, T], timeout_s: float | None = None) -> T:
         """Run a coroutine and wait for its result. Ctrl-C or TimeoutError cancels it."""
+        if threading.current_thread() is self.thread:
+            work.close()
+            raise self.deadlock_error()
         future = self.submit(work)
         try:
             return future.result(timeout_s)
@@ -123,6 +139,10 @@ class LoopThread:
             for coroutine in coroutines:
                 with suppress(RuntimeError):  # the coroutine refused to close
                     coroutine.close()
+
+    def deadlock_error(self) -> InvalidInput:
+        """Return the error for a blocking call on the loop's own thread."""
+        return InvalidInput(f"a callback on the event loop of {self._subject} cannot wait for it; use another thread")
 
     def _closed_error(self) -> Closed:
         return Closed(f"{self._subject} is closed; {self._reopen} again")

@@ -47,7 +47,7 @@ class Proxying:
         self._node = meshnode.BlockingMesh(Config(name="node", **node), app)
         self._client = meshnode.connect(self._node._node.ready["gossip"], app=app, name="client")
         while not any(member.slots for member in self._client.members()):
-            self._client._run(self._client._now(lambda: None))
+            pass  # each call waits for a turn of the loop
         self.link = _LoopLink(self._client)
         self._undo = [
             _patched(ProgramMeta, "__call__", self._make(ProgramMeta.__call__)),

@@ -76,7 +76,7 @@ async def _wait_for_member(mesh: Mesh, node_id: str) -> bool:
         async with asyncio.timeout(DISCOVERY_TIMEOUT_S):
             while (await anext(changes)).member.node_id != node_id:
                 pass
-    except TimeoutError:
+    except (TimeoutError, StopAsyncIteration):
         return False
     return True
 

@@ -162,6 +162,8 @@ async def _result_lines(node: ServedNode, run: RunHandle) -> AsyncIterator[bytes
         summary = result.summary() if isinstance(result, EvaluationResult) else _summary_of(result)
         yield bytes(chunk) + to_json({"result": summary}) + b"\n"
     except MeshError as error:
+        if not node.serving:  # the client reconnects, and must not take this for the run's error
+            return
         with suppress(MeshError):
             async for line in _last_lines(run):
                 yield to_json(line) + b"\n"

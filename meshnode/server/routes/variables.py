@@ -82,15 +82,17 @@ async def watch_variable(request: Request) -> Response:
     watch = node.variables.watch(name, after=None if after is None else int(after))
 
     async def lines() -> AsyncIterator[bytes]:
-        next_change = asyncio.ensure_future(anext(watch))
+        next_change = asyncio.ensure_future(anext(watch, None))
         try:
             while True:
                 done, _ = await asyncio.wait([next_change], timeout=BEAT_S)
                 if not done:
                     yield b"\n"
                     continue
-                yield to_json(next_change.result()) + b"\n"
-                next_change = asyncio.ensure_future(anext(watch))
+                if (change := next_change.result()) is None:  # the node is stopping
+                    return
+                yield to_json(change) + b"\n"
+                next_change = asyncio.ensure_future(anext(watch, None))
         finally:
             next_change.cancel()
             watch.close()

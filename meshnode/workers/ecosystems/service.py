@@ -124,7 +124,8 @@ class Ecosystems:
         Raises RemoteError if its coordinator raised, MeshTimeout, UnknownMethod, Unreachable.
         """
         with within(self._spans, f"call {name}"):
-            return await run_program(self._mesh, name, inputs, timeout_s=timeout_s)
+            async with self._mesh.state.freshness.lifetime.guard():
+                return await run_program(self._mesh, name, inputs, timeout_s=timeout_s)
 
     async def status(self) -> list[dict[str, Any]]:
         """Return the status of each role on each live node that responds in time."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import queue
 import threading
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Future
@@ -137,3 +138,43 @@ def test_standalone_client_stores_and_optimizes_variables() -> None:
         assert mesh.evaluate("says", data).score == 100
         mesh.variables.set("loud", False)
         assert mesh.optimize("says", data, variables=["loud"]).score == 100
+
+
+async def test_a_client_has_status_membership_changes_and_listeners_that_use_it(nodes) -> None:
+    nodes.gossip_profile = "lan"
+    node = await nodes.start("node")
+    await node.variables.register("n", int, 7)
+    seed, received = node.ready["gossip"], queue.SimpleQueue()
+
+    def client() -> None:
+        with meshnode.connect(seed) as mesh, mesh.watch() as changes, meshnode.connect(seed, name="other") as other:
+            assert (mesh.status()["leader"], mesh.status()["voters"]) == (node.node_id, [node.node_id])
+            assert any(change.member.name == "other" for change in changes)
+
+            async def on_the_loop(*_):
+                with pytest.raises(meshnode.InvalidInput):
+                    mesh.members()
+                return "refused"
+
+            mesh.events.on_query("async", on_the_loop)
+            assert mesh.events.query("async") == {mesh.me.node_id: "refused"}
+            mesh.events.on_query("n", lambda *_: mesh.variables.get("n"))
+            stop = mesh.events.on_event("go", lambda divisor, _: received.put((1 / divisor, mesh.events.query("n"))))
+            mesh.events.send("go", 0)  # the listener survives its error
+            other.events.send("go", 1)
+            assert received.get(timeout=30) == (1, {mesh.me.node_id: 7})
+            stop()
+            mesh.events.on_event("quit", lambda *_: mesh.close())
+            other.events.send("quit")
+            list(changes)
+        stop()
+
+    await asyncio.to_thread(client)
+
+
+def test_a_client_selects_demos() -> None:
+    app = meshnode.App()
+    app.program("echo")(lambda: lambda inputs, session=None, state=None: {"answer": inputs["question"]})
+    train = [{"question": f"word{number}", "answer": f"word{number}"} for number in range(12)]
+    with meshnode.connect(seeds=(), app=app) as mesh:
+        assert len(mesh.demos.select("echo", train, k=2).demos) == 2
