@@ -71,7 +71,7 @@ class ContainerHosts(Hosts):
             environment={**self._variables, "MESHNODE_NAME": name, "MESHNODE_SEEDS": addresses},
         )
         self._stack.callback(container.remove, force=True, v=True)
-        container.put_archive("/", containers.archive_of(self._files, 0o555))
+        container.put_archive("/", containers.archive_of(self._files, 0o555, owner=0))  # for any user of the image
         container.start()
         self._ports[name] = [gossip, http]
 

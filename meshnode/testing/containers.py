@@ -154,7 +154,7 @@ def _run(
     ]
     docker("create", *arguments, image)
     try:
-        docker("cp", "-", f"{container}:{_KEY_DIRECTORY}", given=archive_of({_KEY_NAME: key}, 0o400))
+        docker("cp", "-", f"{container}:{_KEY_DIRECTORY}", given=archive_of({_KEY_NAME: key}, 0o400, owner=_USER))
         docker("start", container)
     except BaseException:
         # A container that never ran has no logs worth keeping.
@@ -205,13 +205,13 @@ def _key_of(nodes: Any) -> bytes:
     return format_keys(KeyFile((make_key(),)))
 
 
-def archive_of(files: Mapping[str, bytes], mode: int) -> bytes:
-    """Return a tar archive of files by path, owned by the image's user."""
+def archive_of(files: Mapping[str, bytes], mode: int, *, owner: int) -> bytes:
+    """Return a tar archive of files by path. owner: their user and group id."""
     packed = io.BytesIO()
     with tarfile.open(fileobj=packed, mode="w") as archive:
         for path, content in files.items():
             entry = tarfile.TarInfo(path.lstrip("/"))
-            entry.size, entry.mode, entry.uid, entry.gid = len(content), mode, _USER, _USER
+            entry.size, entry.mode, entry.uid, entry.gid = len(content), mode, owner, owner
             archive.addfile(entry, io.BytesIO(content))
     return packed.getvalue()
 
