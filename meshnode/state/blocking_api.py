@@ -6,7 +6,7 @@ import sys
 from collections.abc import Mapping
 from contextlib import ExitStack
 from types import TracebackType
-from typing import Any
+from typing import Any, TypeVar
 
 from meshnode.core.runtime.loop_thread import Runner as Runner
 from meshnode.core.runtime.loop_thread import call_now
@@ -16,6 +16,8 @@ from meshnode.errors import Closed
 from meshnode.mesh import Consistency
 from meshnode.state.sessions import Session
 from meshnode.state.variables import WRITE_TIMEOUT_S, VariableChange, Variables, Watch
+
+T = TypeVar("T")  # released, and kept only for compatibility
 
 
 class BlockingVariables:
