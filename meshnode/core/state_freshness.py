@@ -91,8 +91,7 @@ class Freshness:
         """Wait a limited time for the first sync. In an outage that outlasts the grace period, return immediately."""
         if self.is_synced:
             return
-        if not self.lifetime.is_closed:
-            self._follow()
+        self._follow()
         await self._wait_synced(self._grace_left_s())
         if self._outage() is None:
             await self._wait_synced(CATCH_UP_S)

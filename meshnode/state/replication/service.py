@@ -205,7 +205,7 @@ class Replication:
 
     def follow(self) -> None:
         """Start keeping the state machine up to date. Repeated calls are cheap."""
-        if self._follower is None:
+        if self._follower is None and not self.freshness.lifetime.is_closed:
             self._follower = FeedFollower(
                 self._mesh,
                 self.machine,
