@@ -182,8 +182,10 @@ class BlockingLiveTopics:
 class BlockingLiveSubscription(BlockingStream[LiveUpdate]):
     """A thread-safe blocking version of `LiveSubscription`."""
 
-    _stream: LiveSubscription
+    def __init__(self, run: Runner, subscription: LiveSubscription) -> None:
+        super().__init__(run, subscription)
+        self._subscription = subscription
 
     def latest(self) -> list[LiveUpdate]:
         """Return the current value of each member that has one."""
-        return self._run(call_now(self._stream.latest))
+        return self._run(call_now(self._subscription.latest))

@@ -83,6 +83,9 @@ class BlockingVariables:
 class BlockingWatch(BlockingStream[VariableChange]):
     """A blocking stream of changes. Iteration raises Closed if the mesh closes before the watch does."""
 
+    def __init__(self, run: Runner, watch: Watch) -> None:  # `watch` is a released argument name
+        super().__init__(run, watch)
+
     def __next__(self) -> VariableChange:
         try:
             return self.get()
