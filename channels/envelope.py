@@ -9,7 +9,7 @@ sent_at` as the time remaining when the packet was sent, so clock skew does not 
 
 from __future__ import annotations
 
-from typing import TypeAlias
+from typing import Any, TypeAlias
 
 import msgspec
 
@@ -196,3 +196,15 @@ class Packet(msgspec.Struct, array_like=True):
     epoch: int
     sent_at: float
     messages: list[Message]
+
+
+def size_of(message: Any) -> int:
+    """Return the size of a message's body in bytes."""
+    if type(message) is Reliable:
+        message = message.message
+    kind = type(message)
+    if kind is Publish or kind is Part:
+        return len(message.body)
+    if kind is Request or kind is Event:
+        return len(message.args)
+    return len(message.result) if kind is Response and message.success else 0

@@ -21,13 +21,12 @@ from channels.envelope import (
     VERSION,
     Event,
     Packet,
-    Part,
-    Publish,
     Reliable,
     Request,
     Response,
     SequenceTrailer,
     Subscribe,
+    size_of,
 )
 from channels.errors import Fault
 from channels.peers import Peer, Peers
@@ -96,7 +95,10 @@ class Outbox:
         if len(peer.outbox) > self._spec.queue_messages or peer.out_bytes > self._spec.queue_bytes:
             if not peer.blocked:
                 self.send(peer)  # a burst is not an overload while the wire accepts it
-            elif len(peer.outbox) > self._spec.queue_messages + self._spec.queue_messages // TRIM_DIVISOR:
+            elif (
+                len(peer.outbox) > self._spec.queue_messages + self._spec.queue_messages // TRIM_DIVISOR
+                or peer.out_bytes > self._spec.queue_bytes
+            ):
                 self._trim(peer)
 
     def mark(self, peer: Peer) -> None:
@@ -291,6 +293,8 @@ class Outbox:
         """Apply the loss rule to a peer's queue."""
         waiting, rule, limit = peer.outbox, self._spec.loss_rule, self._spec.queue_messages
         if rule == "oldest":
+            if peer.out_bytes > self._spec.queue_bytes:
+                limit = min(limit, len(waiting) - 1 - len(waiting) // TRIM_DIVISOR)
             dropped = overflow_policy.drop_oldest(waiting, limit)
             self._drops.count("overflow", len(dropped))
         elif rule == "newest":
@@ -306,18 +310,6 @@ class Outbox:
 
 def _is_unbatched(messages: list[Any]) -> bool:
     return len(messages) <= UNBATCHED_MESSAGES and not _AWAITED.isdisjoint(map(type, messages))
-
-
-def size_of(message: Any) -> int:
-    """Return the size of a message's body in bytes."""
-    if type(message) is Reliable:
-        message = message.message
-    kind = type(message)
-    if kind is Publish or kind is Part:
-        return len(message.body)
-    if kind is Request or kind is Event:
-        return len(message.args)
-    return len(message.result) if kind is Response and message.success else 0
 
 
 def _bytes(messages: list[Any]) -> int:

@@ -5,8 +5,8 @@ order, and acknowledges cumulatively. The sender retransmits unacknowledged mess
 exponential backoff while no acknowledgment arrives. It first allows for their transfer over a slow link, which copies
 would only congest.
 
-Acknowledgments of requests and responses are piggybacked on the next message, or sent within 25 ms. Others are sent
-immediately, because a caller may be waiting.
+Acknowledgments of small requests and responses are piggybacked on the next message, or sent within 25 ms. Others are
+sent immediately, because a caller may be waiting.
 
     sender holds   3 4 5        3 is lost with the link; the receiver waits for 3
     retransmits    3 4 5   ->   delivers 3 4 5, drops duplicates   -> Ack 5
@@ -25,7 +25,7 @@ from collections.abc import Callable
 from itertools import islice
 from typing import Any
 
-from channels.envelope import Ack, Reliable, Request, Response
+from channels.envelope import Ack, Reliable, Request, Response, size_of
 from channels.peers import Peer
 from channels.spec import SLOWEST_BYTES_PER_S, ChannelSpec, Timing
 from channels.statistics import Drops
@@ -35,6 +35,8 @@ RESEND = 64
 
 #: No caller waits for the acknowledgment of these types, so it can be delayed.
 _DELAYED_ACK_TYPES = (Request, Response)
+#: The sender of a larger message may be waiting for room (`Channel.load`).
+_DELAYED_ACK_BYTES = 1024
 
 
 class UnackedMessage:
@@ -161,7 +163,7 @@ class ReliableDelivery:
             if message.sequence == order.expected and not order.early:
                 order.expected += 1
                 ready.append(message.message)
-                if type(message.message) in _DELAYED_ACK_TYPES:
+                if type(message.message) in _DELAYED_ACK_TYPES and size_of(message) < _DELAYED_ACK_BYTES:
                     order.ack_late = True
                 else:
                     order.ack_due = True

@@ -33,7 +33,7 @@ from channels.statistics import Drops, Traffic
 from channels.streams import CREDIT, Stream
 from channels.timeout_sweep import TimeoutSweep
 from channels.topics import Topics
-from channels.transport import ChannelName, Handler, MakeError, Subscriber
+from channels.transport import ChannelName, Handler, Load, MakeError, Subscriber
 from channels.wire import Bytes, Path, Wire
 
 
@@ -301,7 +301,15 @@ class Router:
         known = self.peers.get(peer)
         return known is not None and known.path is not None
 
-    def publish(self, topic: str, body: bytes, *, key: str = "") -> None:
+    def load(self, peer: str) -> Load:
+        """Return the traffic in flight to a peer."""
+        to = self.peers.get(peer)
+        if to is None:
+            return Load()
+        unacked_bytes = to.delivery.waiting_bytes + OVERHEAD * to.queued() if to.delivery else 0
+        return Load(unacked_bytes, to.in_flight / to.window)
+
+    def publish(self, topic: str, body: bytes, *, key: str = "", retain: bool = True) -> None:
         """Send to all subscribed peers. For slow peers, the loss rule drops and counts the excess."""
         if len(body) > self._sending.max_unchunked_bytes:
             raise self._too_large(len(body), self._sending.max_unchunked_bytes)
@@ -309,7 +317,7 @@ class Router:
             raise self.error("closed", f"the {self.name} channel is closed")
         try:
             timestamp, deadline = self._times(time.monotonic(), self._spec.stale_s)
-            self._topics.publish(topic, body, timestamp, deadline, key or topic)
+            self._topics.publish(topic, body, timestamp, deadline, key or topic, retain=retain)
         except TooLarge as error:
             raise self.error(error.code, str(error)) from None
 

@@ -56,7 +56,7 @@ class Topics:
         self.gaps = 0
         self.published = 0
 
-    def publish(self, topic: str, body: bytes, timestamp: float, deadline: float, key: str) -> None:
+    def publish(self, topic: str, body: bytes, timestamp: float, deadline: float, key: str, *, retain: bool) -> None:
         """Number a message and send it to subscribed peers. Raises TooLarge if there are too many topics."""
         record = self._topics.get(topic)
         if record is None:
@@ -67,7 +67,7 @@ class Topics:
         record.sequence += 1
         self.published += 1
         message = Publish(topic, record.sequence, body, timestamp, deadline, key)
-        if self._spec.replay:
+        if retain:
             record.latest.append(message)
         targets = record.targets
         if targets is None:

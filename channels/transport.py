@@ -40,6 +40,13 @@ class Incoming(msgspec.Struct, gc=False):
     context: Mapping[str, str] | None = None
 
 
+class Load(msgspec.Struct, frozen=True):
+    """The traffic to one peer: the reliable bytes that it has not acknowledged, and the share of its request window."""
+
+    unacked_bytes: int = 0
+    window_used: float = 0.0
+
+
 #: A handler's result: bytes (the fast path, without a task), an awaitable of bytes, an async iterator of bytes for a
 #: stream, or None for a cast. A handler rejects a request by raising `FaultError`.
 Reply: TypeAlias = "bytes | Awaitable[bytes | None] | AsyncIterator[bytes] | None"
@@ -130,8 +137,15 @@ class Channel(Protocol):
         """Whether a link to the peer is up. This does not prove that the peer is alive."""
         ...
 
-    def publish(self, topic: str, body: bytes) -> None:
-        """Send to every subscribed peer under the channel's loss rule; never blocks, never raises for a slow peer."""
+    def load(self, peer: str) -> Load:
+        """The traffic in flight to a peer, for senders that must leave room for others."""
+        ...
+
+    def publish(self, topic: str, body: bytes, *, retain: bool = True) -> None:
+        """Send to every subscribed peer under the channel's loss rule; never blocks, never raises for a slow peer.
+
+        retain: whether later subscribers can replay the message.
+        """
         ...
 
     def subscribe(self, topic: str, subscriber: Subscriber) -> Callable[[], None]:

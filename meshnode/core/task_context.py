@@ -5,7 +5,7 @@ Both are context variables, so they apply to all tasks and blocking calls that t
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from contextvars import ContextVar
 from typing import Any, Protocol, TypeAlias
 
@@ -71,14 +71,12 @@ def decode_tool_depth(context: Mapping[str, str]) -> int:
 
 
 def call_at_depth(depth: int, handler: Callable[[], Any]) -> Any:
-    """Call a handler at the given tool depth, which also applies to an awaitable or stream that it returns."""
+    """Call a handler at the given tool depth, which also applies to an awaitable that it returns."""
     token = tool_depth.set(depth)
     try:
         reply = handler()
     finally:
         tool_depth.reset(token)
-    if hasattr(reply, "__aiter__"):
-        return _stream_at(depth, reply)
     return _await_at(depth, reply) if hasattr(reply, "__await__") else reply
 
 
@@ -88,12 +86,6 @@ async def _await_at(depth: int, reply: Awaitable[Any]) -> Any:
         return await reply
     finally:
         tool_depth.reset(token)
-
-
-async def _stream_at(depth: int, parts: AsyncIterator[Any]) -> AsyncIterator[Any]:
-    tool_depth.set(depth)  # affects only the task that consumes this stream
-    async for part in parts:
-        yield part
 
 
 class TaskContext:

@@ -32,13 +32,14 @@ from meshnode.node.admission import Admission
 from meshnode.node.core_assembly import CoreAssembly
 from meshnode.node.core_components import CoreComponents
 from meshnode.node.data_directory import hold
-from meshnode.node.dispatch import Dispatch, UserHandler
+from meshnode.node.dispatch import Dispatch
 from meshnode.node.drain import Drain, drain_timeout_s
 from meshnode.node.events import NodeEvents
 from meshnode.node.facade import NodeMesh
 from meshnode.node.former_mesh import FormerMesh
 from meshnode.node.listeners import Profile
 from meshnode.node.member_directory import MemberDirectory
+from meshnode.node.user_handlers import UserHandler
 from meshnode.state.variables import serving_declarations
 
 if TYPE_CHECKING:
@@ -74,6 +75,7 @@ class CoreNode:
         self.former_mesh = FormerMesh()
         self.spans = SpanRecorder(self.name) if self.config.spans else None
         self.dispatch = Dispatch(self.spans)
+        self.dispatch.user_handlers.node = self
         for name, handler in (handlers or {}).items():
             self.dispatch.serve_user(name, handler)
         self._admission = Admission(self.node_id, self.name)
@@ -353,13 +355,22 @@ class CoreNode:
         return self._running().sessions.make(ttl_s, metadata)
 
     def call(
-        self, peer: str, method: str, args: Any = None, *, timeout_s: float | None = None
+        self,
+        peer: str,
+        method: str,
+        args: Any = None,
+        *,
+        timeout_s: float | None = None,
+        channel: Literal["inference", "coordination"] = "inference",
     ) -> Coroutine[Any, Any, Any]:
         """Call an `@app.handler` on a peer, given by name or id. `args` and the result must be serializable.
 
-        Raises Unreachable, Overloaded, MeshTimeout, UnknownMethod, InvalidInput, or RemoteError if the handler raises.
+        channel: "coordination" is for small, urgent calls. They start in order, and overtake a backlog on inference.
+
+        Raises Unreachable, Overloaded, TooLarge, MeshTimeout, UnknownMethod, InvalidInput, or RemoteError if the
+        handler raises.
         """
-        return self.mesh.call(peer, method, args, timeout_s=timeout_s or self.config.call_timeout_s)
+        return self.mesh.call(peer, method, args, timeout_s=timeout_s or self.config.call_timeout_s, channel=channel)
 
     def _secured(self) -> MeshSecurity:
         secured = self._running().secured

@@ -1,7 +1,7 @@
 """Sends messages on their channels and routes incoming ones to handlers.
 
-Internal commands start with "mesh." and carry a msgspec struct. All others are `@app.handler` calls, which use the
-inference channel and carry any serializable value. Synchronous responders run inline, without a task.
+Internal commands start with "mesh." and carry a msgspec struct. All others are `@app.handler` calls, which carry any
+serializable value (`meshnode.node.user_handlers`). Synchronous responders run inline, without a task.
 """
 
 from __future__ import annotations
@@ -19,19 +19,19 @@ from channels.errors import Fault
 from channels.text import with_readable_text
 from channels.transport import Channel, ChannelName, Channels, FaultError, Incoming, Reply
 from meshnode.core.decode_errors import UNDECODABLE
-from meshnode.core.serialization import pack, unpack
-from meshnode.core.task_context import call_at_depth, decode_tool_depth
 from meshnode.core.tracebacks import redacted_fault
 from meshnode.core.tracing import OpenSpan, SpanRecorder, await_within, last_opened_span
 from meshnode.errors import MeshError, Unreachable
 from meshnode.mesh import Caller, Event, R, Request, Responder
 from meshnode.node.admission import INTERNAL_PREFIX
+from meshnode.node.coordination_calls import CoordinationCalls
+from meshnode.node.user_handlers import PLAIN_TYPES, UserHandler, UserHandlers
+from meshnode.node.user_handlers import Context as Context
 from meshnode.recovery import Category, category_of
 
 OURS = INTERNAL_PREFIX
 OBSERVING = "mesh.observe."
 _encode_text = msgspec.msgpack.Encoder().encode
-_VALUES = frozenset({bytes, str, int, float, bool, list, dict, tuple, type(None)})
 
 
 def _encode(message: Any) -> bytes:
@@ -39,17 +39,6 @@ def _encode(message: Any) -> bytes:
         return _encode_text(message)
     except UnicodeEncodeError:
         return _encode_text(with_readable_text(message))
-
-
-class Context(msgspec.Struct, frozen=True, gc=False):
-    """The context passed to a user handler: the calling peer, and the deadline on the loop's clock."""
-
-    peer: str
-    deadline: float
-    trace: Mapping[str, str] | None = None
-
-
-UserHandler = Callable[[Any, Context], Any]
 
 
 class Dispatch:
@@ -68,10 +57,12 @@ class Dispatch:
         self._channels: Mapping[ChannelName, Channel] = {}
         self._on_left: list[Callable[[str], None]] = []
         self.failures: Counter[Category] = Counter()  # error responses by category
+        self.user_handlers = UserHandlers(self._fault)
 
     def attach(self, channels: Channels) -> None:
         """Use these channels from now on."""
         self._channels = {name: channels[name] for name in channels.addresses}
+        self.user_handlers.coordination = CoordinationCalls(channels["coordination"])
 
     def serve(self, kind: type[Request[Any]] | type[Event], responder: Responder) -> None:
         """Register `responder(message, caller)` for a message type."""
@@ -88,7 +79,7 @@ class Dispatch:
             caller = Caller(incoming.peer, incoming.deadline, incoming.context)
             if is_async:
                 return self._respond(responder, message, caller)
-            return self._encode_result(responder(message, caller), _encode)
+            return self._encode_result(responder(message, caller))
 
         self._responders[kind.command] = answer
         self._channel_by_command[kind.command] = kind.channel
@@ -111,19 +102,7 @@ class Dispatch:
         """Register a user's `handler(args, context)`."""
         if name.startswith(OURS) or name in self._responders:
             raise MeshError(f"handler {name!r}: choose a name that is not taken and does not begin with {OURS!r}")
-
-        def answer(incoming: Incoming) -> Reply:
-            caller = Context(incoming.peer, incoming.deadline, incoming.context)
-            if incoming.context is not None and (depth := decode_tool_depth(incoming.context)):
-                reply: Reply = call_at_depth(
-                    depth, lambda: self._encode_result(handler(unpack(incoming.body), caller), pack)
-                )
-                return reply
-            outcome = handler(unpack(incoming.body), caller)
-            # Most are coroutines.
-            return self._later(outcome, pack) if type(outcome) is CoroutineType else self._encode_result(outcome, pack)
-
-        self._responders[name] = answer
+        self._responders[name] = self.user_handlers.responder(handler)
 
     def handle(self, incoming: Incoming) -> Reply:
         """Handle an incoming request or cast."""
@@ -277,33 +256,33 @@ class Dispatch:
         self.failures[category_of(error)] += 1
         return FaultError(redacted_fault(error))
 
-    def _encode_result(self, answer: Any, encode: Callable[[Any], bytes]) -> Reply:
+    def _encode_result(self, answer: Any) -> Reply:
         """Encode a responder's result: a value, an awaitable or a stream."""
         kind = answer.__class__
-        if kind in _VALUES:  # fast path: the attribute checks below are slow
-            return encode(answer)
+        if kind in PLAIN_TYPES:  # fast path: the attribute checks below are slow
+            return _encode(answer)
         if kind is CoroutineType or inspect.isawaitable(answer):
-            return self._later(answer, encode)
+            return self._later(answer)
         if hasattr(answer, "__aiter__"):
-            return self._parts(answer, encode)
-        return encode(answer)
+            return self._parts(answer)
+        return _encode(answer)
 
     async def _respond(self, responder: Callable[[Any, Caller], Any], message: Any, caller: Caller) -> bytes:
         """Create the responder's coroutine on the first step, so that a request dropped earlier leaks none."""
-        return await self._later(responder(message, caller), _encode)
+        return await self._later(responder(message, caller))
 
-    async def _later(self, answer: Awaitable[Any], encode: Callable[[Any], bytes]) -> bytes:
+    async def _later(self, answer: Awaitable[Any]) -> bytes:
         try:
-            return encode(await answer)
+            return _encode(await answer)
         except asyncio.CancelledError:
             raise
         except BaseException as error:  # exit() in a handler must not stop the node
             raise self._fault(error) from error
 
-    async def _parts(self, answer: AsyncIterator[Any], encode: Callable[[Any], bytes]) -> AsyncIterator[bytes]:
+    async def _parts(self, answer: AsyncIterator[Any]) -> AsyncIterator[bytes]:
         try:
             async for part in answer:
-                yield encode(part)
+                yield _encode(part)
         except (asyncio.CancelledError, GeneratorExit):
             raise
         except BaseException as error:

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, ClassVar
 
 import structlog
 
+from channels.transport import ChannelName
 from meshnode.mesh import Request
 
 if TYPE_CHECKING:
@@ -30,6 +31,10 @@ class DeliveryBarrier(Request[bool], array_like=True, frozen=True):
 
     command: ClassVar[str] = "mesh.models.heard"
     reply: ClassVar[Any] = bool
+
+
+class _CoordinationBarrier(DeliveryBarrier, frozen=True):
+    channel: ClassVar[ChannelName] = "coordination"
 
 
 def drain_timeout_s(config: Config, *, graceful: bool) -> float:
@@ -83,9 +88,16 @@ class Drain:
 
     async def _flush(self) -> None:
         """Do a round trip to peers after the last responses, so that the gossiped leave cannot overtake them."""
-        channel, timeout_s = self._parts.channels["inference"], self._parts.config.leave_timeout_s
-        peers = [peer for peer in self._parts.channels.peers() if channel.is_linked(peer)]
-        trips = (self._dispatch.request(peer, DeliveryBarrier(), timeout_s=timeout_s) for peer in peers)
+        channels, timeout_s = self._parts.channels, self._parts.config.leave_timeout_s
+        barriers = [DeliveryBarrier()]
+        if self._dispatch.user_handlers.coordination.has_served:
+            barriers.append(_CoordinationBarrier())
+        trips = (
+            self._dispatch.request(peer, barrier, timeout_s=timeout_s)
+            for barrier in barriers
+            for peer in channels.peers()
+            if channels[barrier.channel].is_linked(peer)
+        )
         await asyncio.gather(*trips, return_exceptions=True)
 
 

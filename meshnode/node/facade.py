@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import aclosing
 from functools import partial
@@ -99,19 +100,31 @@ class NodeMesh:
             self._directory.raise_if_gone(node_id)
             raise
 
-    async def call(self, peer: str, method: str, args: Any, *, timeout_s: float = 30.0) -> Any:
+    async def call(
+        self, peer: str, method: str, args: Any, *, timeout_s: float = 30.0, channel: str = "inference"
+    ) -> Any:
         """Call a user handler on a peer, by id or name."""
         if not isinstance(method, str):
             raise InvalidInput(f"a handler's name must be a string, not a {type(method).__name__}")
         directory = self._directory
-        node_id = peer if directory.has(peer) else directory.resolve(peer)
         context = encode_tool_depth() if tool_depth.get() else None
+        node_id = None
         try:
-            return unpack(
-                await self._dispatch.request_raw("inference", node_id, method, pack(args), timeout_s, context)
-            )
-        except Unreachable:
-            directory.raise_if_gone(node_id)
+            node_id = peer if directory.has(peer) else directory.resolve(peer)
+            body = pack(args)
+            if channel == "inference":
+                return unpack(await self._dispatch.request_raw("inference", node_id, method, body, timeout_s, context))
+            if channel != "coordination":
+                raise InvalidInput(
+                    f"channel: a call uses 'inference' or 'coordination', not {channel!r}; "
+                    "publish on the lossy channels with `telemetry` or `live`"
+                )
+            send = partial(self._dispatch.request_raw, "coordination", node_id, method, body, context=context)
+            return unpack(await self._dispatch.user_handlers.coordination.call(node_id, body, timeout_s, send))
+        except MeshError as error:
+            await asyncio.sleep(0)  # a caller that retries a rejected call immediately must not block the loop
+            if node_id is not None and isinstance(error, Unreachable):
+                directory.raise_if_gone(node_id)
             raise
 
     async def stream(self, peer: str, message: Request[R], *, timeout_s: float = 30.0) -> AsyncIterator[R]:

@@ -31,10 +31,17 @@ _RETIRE_ADVICE = "a voter can retire only while the mesh has a leader and anothe
     type=click.FloatRange(0.001, 86_400),
     help="Seconds to wait for the response.",
 )
+@click.option("--channel", type=click.Choice(["inference", "coordination"]), help="The channel to use [inference].")
 @mesh_options
 @json_option
 def call(
-    method: str, args: str, host: str | None, timeout_s: float | None, node: MeshConnection, as_json: bool
+    method: str,
+    args: str,
+    host: str | None,
+    timeout_s: float | None,
+    channel: str | None,
+    node: MeshConnection,
+    as_json: bool,
 ) -> None:
     """Call a handler on a node and print the result.
 
@@ -44,6 +51,8 @@ def call(
     value = _parse(args)
     target, host = _route(node, host, method)
     body = {"method": method, "args": value, "to": host, "timeout_s": timeout_s}
+    if channel == "coordination":  # earlier releases reject the field
+        body["channel"] = channel
     # Without --timeout the node's timeout applies; this one only guards against a hung node.
     response = post(target, "/call", body, timeout_s=(timeout_s or 600.0) + 5.0)
     print_json(response["result"])

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from typing import Any
+from typing import Any, Literal
 
 import msgspec
 import structlog
@@ -34,6 +34,7 @@ class CallBody(msgspec.Struct, forbid_unknown_fields=True):
     args: Any = None
     to: str | None = None
     timeout_s: float | None = None
+    channel: Literal["inference", "coordination"] = "inference"
 
 
 async def check_liveness(_: Request) -> Response:
@@ -91,12 +92,13 @@ async def call_handler(request: Request) -> Response:
     """Call a handler on this node or a peer."""
     node = node_of(request)
     body = await parse_body(
-        request, CallBody, MAX_CALL_BYTES, expected="{method, args, to, timeout_s} as JSON", user_text=True
+        request, CallBody, MAX_CALL_BYTES, expected="{method, args, to, timeout_s, channel} as JSON", user_text=True
     )
     if body.timeout_s is not None and not 0 < body.timeout_s <= 86_400:
         raise InvalidInput(f"timeout_s: must be above 0 and at most 86400, got {body.timeout_s}")
     peer = body.to if body.to is not None else str(node.ready["node_id"])
-    return json_response({"result": await node.call(peer, body.method, body.args, timeout_s=body.timeout_s)})
+    result = await node.call(peer, body.method, body.args, timeout_s=body.timeout_s, channel=body.channel)
+    return json_response({"result": result})
 
 
 async def leave(request: Request) -> Response:
