@@ -90,7 +90,8 @@ A reader starts with credit for 32 parts. A sender keeps at most 1024 requests o
 from 8 KiB to 1 MiB (`chunk_pacing`). The window per connection and direction is 2 unacknowledged chunks, or up to 16 on
 high-latency links; a small chunk counts as at least a quarter.
 ChunkedMessage follows the last chunk, in the same packet or a later one; a count of 0 aborts the transfer. Chunks are
-acknowledged in arrival order. A ChunkAck with a fault rejects the transfer.
+acknowledged in arrival order. A ChunkAck with a fault rejects the transfer. The packet of a last chunk may also hold
+ordinary messages with whole bodies, up to 200 KiB in all.
 
 **Reliable delivery** (coordination only). Messages of kind 1 to 8 are wrapped in Reliable, except Events of protocols
 that do their own retries. `sequence` starts at 1 or higher per epoch and receiver; `first` is the lowest unacknowledged

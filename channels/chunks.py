@@ -5,6 +5,9 @@ round-robin, a few chunks each: enough for most to finish in one turn, so the re
 stay in its caches. Each chunk is acknowledged. The message is sent with the last chunk and reassembled before dispatch.
 A chunk is a separate frame and bypasses the codec.
 
+For bodies just over `chunk_from`, a packet and its acknowledgment cost more than copying the bytes. So when such bodies
+are waiting, a last chunk takes the next ones along as ordinary messages, and its acknowledgment covers them all.
+
 The window and the chunk size adapt to the link (`channels.chunk_pacing`).
 """
 
@@ -14,6 +17,8 @@ import math
 import time
 from collections import deque
 from collections.abc import Callable
+from copy import copy
+from itertools import islice
 from typing import Any
 
 import msgspec
@@ -38,6 +43,8 @@ MAX_INLINE_JOIN_BYTES = 2 * 1024 * 1024
 #: Number of small chunks (under a quarter of the full size) that count as one full chunk, on normal and high-latency
 #: links. A small chunk costs as many calls as a large one, so more in flight only helps at high latency.
 SMALL, SMALL_FAR = 2, 4
+#: The most that several bodies in one packet may add up to.
+BATCH_BYTES = 200 * 1024
 
 
 class OutgoingTransfer:
@@ -100,6 +107,17 @@ class PeerTransfers:
         self.incoming: dict[int, list[Bytes]] = {}
         self.incoming_bytes = 0
         self.refused: deque[int] = deque(maxlen=MAX_TRANSFERS)
+
+    def batch(self, limit: int) -> list[OutgoingTransfer]:
+        """Return the first transfer, and the whole bodies after it that fit into `limit` bytes with its rest."""
+        first = self.waiting[0]
+        batch, size = [first], len(first.body) - first.offset
+        for out in islice(self.waiting, 1, None):
+            size += len(out.body)
+            if out.offset or out.abandoned or size > limit:
+                break
+            batch.append(out)
+        return batch
 
     def release(self, out: OutgoingTransfer) -> None:
         """Release the queue space of a body that was sent or abandoned."""
@@ -199,12 +217,18 @@ class Chunks:
                 continue
             piece, began = out.body[out.offset : out.offset + size], self._clock()
             messages: list[Any] = [Chunk(out.transfer, out.next, len(out.body), tuple(lane.unannounced))]
-            if is_last := out.offset + size >= len(out.body):
-                messages.append(ChunkedMessage(out.transfer, out.next + 1, out.message))
-                if type(out.message) is Request:
+            finished = lane.batch(min(size, BATCH_BYTES)) if out.offset + size >= len(out.body) else []
+            weight = len(piece)
+            for one in finished:
+                if type(one.message) is Request:
                     arrives_at = began + lane.round_trip_s
-                    self._uploaded(peer, out.message, arrives_at - out.queued_at)
-                    out.queued_at = arrives_at  # so that the time counts once if the wire is full
+                    self._uploaded(peer, one.message, arrives_at - one.queued_at)
+                    one.queued_at = arrives_at  # so that the time counts once if the wire is full
+                if one is out:
+                    messages.append(ChunkedMessage(out.transfer, out.next + 1, out.message))
+                else:
+                    messages.append(with_body(copy(one.message), one.body))
+                    weight += len(one.body)
             if not self._send(peer, messages, piece):
                 return
             lane.unannounced.clear()
@@ -213,16 +237,15 @@ class Chunks:
                 self._later(self._next_turn, peer)
             out.next += 1
             out.offset += len(piece)
-            weight, quarter = len(piece), size // SMALL_FAR
+            quarter = size // SMALL_FAR
             if weight < quarter:
                 is_far = lane.pace.window > 2 * self._spec.chunk_window
-                weight = quarter if is_far else size // SMALL
+                weight = quarter if is_far else min(size, size // SMALL * max(1, len(finished)))
             lane.in_flight += weight
             lane.sent.append(SentChunk(began, weight, lane.in_flight, size == self._spec.chunk_bytes))
-            if is_last:
-                lane.waiting.popleft()
-                lane.release(out)
-            elif out.offset % turn_bytes < len(piece):
+            for _ in finished:
+                lane.release(lane.waiting.popleft())
+            if not finished and out.offset % turn_bytes < len(piece):
                 lane.waiting.rotate(-1)
 
     def _next_turn(self, peer: Peer) -> None:
@@ -245,8 +268,8 @@ class Chunks:
         """Store a received chunk, or reject its transfer."""
         lane = self._lane(peer)
         lane.moved_at = self._clock()
-        if len(lane.responses) > self._spec.in_flight:  # the leftovers of rejected transfers
-            lane.responses.clear()
+        if len(lane.responses) > 2 * self._spec.in_flight:  # the leftovers of batched and rejected transfers
+            lane.responses = set(sorted(lane.responses)[-self._spec.in_flight :])
         lane.responses.update(chunk.responses)
         if chunk.transfer in lane.refused:
             self._post(peer, ChunkAck(chunk.transfer, chunk.index), 0)
@@ -333,7 +356,7 @@ def without_body(message: Any) -> tuple[Any, bytes]:
     return message, body
 
 
-def with_body(message: Any, body: bytes) -> Any:
+def with_body(message: Any, body: Any) -> Any:
     """Reattach a body to its message."""
     if isinstance(message, Request | Event):
         message.args = body

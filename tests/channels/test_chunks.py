@@ -71,7 +71,19 @@ def test_chunks_in_flight_are_bounded_in_bytes_and_count() -> None:
     assert len(small.packets) == INFERENCE.chunk_window * SMALL
     for sender in (large, small):
         sender.acknowledge_all()
-        assert sum(type(messages[-1]) is ChunkedMessage for messages, _ in sender.packets) == 64
+        assert sum(type(one) in (ChunkedMessage, Request) for messages, _ in sender.packets for one in messages) == 64
+
+
+def test_waiting_bodies_share_a_packet_in_order_and_without_cancelled_ones() -> None:
+    sender = Sender()
+    for number in range(12):
+        sender.start(number, 64 * KIB)
+    sender.chunks.abandon(sender.peer, 8)
+    sender.acknowledge_all()
+    ids = [[whole.message.id, *(one.id for one in rest)] for (_, whole, *rest), _ in sender.packets]
+    assert ids == [[0], [1], [2], [3], [4, 5, 6], [7], [9, 10, 11]]
+    assert sender.packets[-1][0][-1].args == bytes(64 * KIB)
+    assert not sender.chunks.is_sending("b")
 
 
 def test_high_latency_link_allows_more_small_chunks() -> None:
@@ -86,7 +98,7 @@ def test_slow_sends_are_spread_over_loop_iterations() -> None:
     sender = Sender()
     sender.takes_s = INFERENCE.drain_s * 0.7
     for number in range(10):
-        sender.start(number, 64 * KIB)
+        sender.start(number, 128 * KIB)
     counts = [len(sender.packets)]
     while sender.turns:
         ((callback, peer),) = sender.turns
