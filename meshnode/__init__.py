@@ -72,6 +72,8 @@ if TYPE_CHECKING:
     from meshnode.node.core_node import CoreNode
     from meshnode.node.live_topics import LiveUpdate
     from meshnode.node.standalone_variables import variables_at
+    from meshnode.node.telemetry import TelemetryMessage
+    from meshnode.node.user_handlers import Context
     from meshnode.optimization.options import OptimizeOptions
     from meshnode.optimization.progress_display import show_progress
     from meshnode.programs.app import App
@@ -88,6 +90,8 @@ _DEFINED_IN = {
     "CoreNode": "meshnode.node.core_node",
     "EvaluateOptions": "meshnode.evaluation.options",
     "LiveUpdate": "meshnode.node.live_topics",
+    "TelemetryMessage": "meshnode.node.telemetry",
+    "Context": "meshnode.node.user_handlers",
     "Member": "meshnode.mesh",
     "MemberChange": "meshnode.mesh",
     "Mesh": "meshnode.mesh",
@@ -114,6 +118,7 @@ __all__ = [
     "Closed",
     "Config",
     "ConfigError",
+    "Context",
     "CoreNode",
     "EvaluateOptions",
     "InvalidInput",
@@ -131,6 +136,7 @@ __all__ = [
     "Overloaded",
     "RemoteError",
     "StandIn",
+    "TelemetryMessage",
     "TooLarge",
     "UnknownMethod",
     "Unreachable",

@@ -8,7 +8,7 @@ import threading
 from collections.abc import Mapping, Sequence
 from importlib import import_module
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Unpack, overload
+from typing import TYPE_CHECKING, Any, Literal, Unpack, overload
 
 import msgspec
 import structlog
@@ -37,6 +37,7 @@ from meshnode.node.blocking_events import BlockingEvents
 from meshnode.node.job_client import is_in_job
 from meshnode.node.join_progress import report_join_progress
 from meshnode.node.live_topics import BlockingLiveTopics
+from meshnode.node.telemetry import BlockingTelemetry
 from meshnode.optimization.options import OptimizeOptions
 from meshnode.optimization.promotion import BlockingPrograms
 from meshnode.programs.app import check_app, load_app
@@ -113,6 +114,11 @@ class BlockingMesh:
     def events(self) -> BlockingEvents:
         """Broadcast events (`send`) and queries (`query`), and listen to them."""
         return self._events
+
+    @property
+    def telemetry(self) -> BlockingTelemetry:
+        """Lossy publish and subscribe on the telemetry channel: `mesh.telemetry.publish("latency", 0.2)`."""
+        return BlockingTelemetry(self._run, self._node.telemetry)
 
     @property
     def demos(self) -> BlockingDemos:
@@ -213,9 +219,17 @@ class BlockingMesh:
         members = self._run(call_now(self._node._app_mesh.members))
         return [member for member in members if member.programs and member.state == "alive"]
 
-    def call(self, peer: str, method: str, args: Any = None, *, timeout_s: float | None = None) -> Any:
+    def call(
+        self,
+        peer: str,
+        method: str,
+        args: Any = None,
+        *,
+        timeout_s: float | None = None,
+        channel: Literal["inference", "coordination"] = "inference",
+    ) -> Any:
         """Call a user handler on a peer; see `Node.call`."""
-        return self._run(self._node.call(peer, method, args, timeout_s=timeout_s))
+        return self._run(self._node.call(peer, method, args, timeout_s=timeout_s, channel=channel))
 
     def call_tool(self, peer: str, name: str, args: Mapping[str, Any], *, timeout_s: float = 30.0) -> Any:
         """Call a peer's tool; see `Node.call_tool`."""

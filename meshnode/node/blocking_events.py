@@ -16,8 +16,8 @@ import structlog
 from meshnode.core.runtime.lifetime import Lifetime
 from meshnode.core.runtime.loop_thread import Runner, call_now
 from meshnode.errors import Closed
-from meshnode.node.dispatch import Context
 from meshnode.node.events import Listener, NodeEvents
+from meshnode.node.user_handlers import Context
 
 log = structlog.get_logger("meshnode.events")
 

@@ -22,7 +22,7 @@ _RETRY_AFTER_S = 0.05
 
 
 class _Queue(asyncio.Lock):
-    """Keeps the messages for one peer in order."""
+    """Keeps the requests or the responses for one peer in order."""
 
     calls = 0  # waiting or in flight
 
@@ -32,7 +32,8 @@ class CoordinationCalls:
 
     def __init__(self, channel: Channel) -> None:
         self._channel = channel
-        self._queues: WeakValueDictionary[str, _Queue] = WeakValueDictionary()
+        self._requests: WeakValueDictionary[str, _Queue] = WeakValueDictionary()
+        self._responses: WeakValueDictionary[str, _Queue] = WeakValueDictionary()
         self._starting = asyncio.Lock()
         self._serving = 0
         self.has_served = False
@@ -40,7 +41,7 @@ class CoordinationCalls:
     async def call(self, peer: str, body: bytes, timeout_s: float, send: Callable[[float], Awaitable[bytes]]) -> bytes:
         """Await `send(remaining_s)` once the link has room. Raises TooLarge, Overloaded or MeshTimeout."""
         _check_size(body, "argument")
-        queue, clock = self._queues.setdefault(peer, _Queue()), asyncio.get_running_loop().time
+        queue, clock = self._requests.setdefault(peer, _Queue()), asyncio.get_running_loop().time
         # The channel goes on counting a cancelled call for a moment.
         if queue.calls >= MAX_CALLS_PER_PEER or self._channel.load(peer).window_used >= 0.5:
             raise _overloaded(f"at most {MAX_CALLS_PER_PEER} coordination calls to one peer can be in flight")
@@ -62,7 +63,7 @@ class CoordinationCalls:
             raise _overloaded(f"the peer already serves {MAX_SERVING} coordination calls")
         self._serving += 1
         self.has_served = True
-        queue = self._queues.setdefault(peer, _Queue())
+        queue = self._responses.setdefault(peer, _Queue())
         try:
             async with self._starting:
                 await asyncio.sleep(0)

@@ -41,6 +41,7 @@ from meshnode.node.member_directory import MemberDirectory
 from meshnode.node.membership_log import MembershipLog
 from meshnode.node.relay_handover import RelayHandover
 from meshnode.node.state_backend import NodeStateBackend
+from meshnode.node.telemetry import Telemetry
 from meshnode.state.replication.messages import RAFT, REACHED, SUBMIT, SUBMITTED
 from meshnode.state.replication.service import Replication
 from meshnode.state.sessions import Sessions
@@ -108,8 +109,9 @@ class CoreAssembly(msgspec.Struct, frozen=True, kw_only=True):
             membership=membership,
             slots=slots,
             live=live,
+            telemetry=Telemetry(node_id, bound.channels["telemetry"], self.directory, self.lifetime),
             former_mesh=self.former_mesh,
-            events=NodeEvents(membership.events, self.lifetime),
+            events=NodeEvents(membership.events, self.lifetime, self.dispatch.user_handlers.gossip_context),
             replication=replication,
             home=backend,
             variables=Variables(backend.state, declared, self.name, mismatch=backend.mismatch),

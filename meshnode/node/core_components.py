@@ -25,6 +25,7 @@ from meshnode.node.live_topics import LiveTopics
 from meshnode.node.reconnect import invite_departed, retry_seeds
 from meshnode.node.relay_handover import RelayHandover
 from meshnode.node.state_backend import NodeStateBackend
+from meshnode.node.telemetry import Telemetry
 from meshnode.state.replication.service import Replication
 from meshnode.state.sessions import Sessions
 from meshnode.state.variables import Variables
@@ -94,6 +95,7 @@ class CoreComponents(msgspec.Struct, frozen=True, kw_only=True):
     membership: Membership
     slots: LiveSlots
     live: LiveTopics
+    telemetry: Telemetry
     former_mesh: FormerMesh
     events: NodeEvents
     replication: Replication

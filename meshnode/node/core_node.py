@@ -45,6 +45,7 @@ from meshnode.state.variables import serving_declarations
 if TYPE_CHECKING:
     from meshnode.cluster.security.keyed_mesh import MeshSecurity
     from meshnode.node.live_topics import LiveTopics
+    from meshnode.node.telemetry import Telemetry
     from meshnode.state.sessions import Session
     from meshnode.state.variables import Variables
 
@@ -54,8 +55,8 @@ log = structlog.get_logger("meshnode.node")
 class CoreNode:
     """A member with only channels, gossip and Raft: `async with CoreNode(Config(port=0)) as node`.
 
-    It has members, calls, events, live values, variables and sessions. `Node` adds HTTP, workers, models and jobs,
-    whose settings a core node ignores. Starting raises ConfigError or JoinError, and leaves nothing open.
+    It has members, calls, events, telemetry, live values, variables and sessions. `Node` adds HTTP, workers, models and
+    jobs, whose settings a core node ignores. Starting raises ConfigError or JoinError, and leaves nothing open.
     """
 
     def __init__(
@@ -319,6 +320,11 @@ class CoreNode:
     def live(self) -> LiveTopics:
         """Publish and subscribe on the real-time channel: `node.live.publish("best", 0.9)`."""
         return self._running().live
+
+    @property
+    def telemetry(self) -> Telemetry:
+        """Lossy publish and subscribe on the telemetry channel: `node.telemetry.publish("latency", 0.2)`."""
+        return self._running().telemetry
 
     def round_trips(self) -> Mapping[str, float]:
         """Return the smoothed gossip round-trip time in seconds to each probed member, by node id."""

@@ -17,7 +17,7 @@ from meshnode.cluster.membership.user_events import Events
 from meshnode.core.runtime.lifetime import Lifetime
 from meshnode.core.serialization import pack, unpack
 from meshnode.errors import InvalidInput, MeshError
-from meshnode.node.dispatch import Context
+from meshnode.node.user_handlers import Context
 
 log = structlog.get_logger("meshnode.events")
 
@@ -27,7 +27,8 @@ Listener = Callable[[Any, Context], Any]  # (payload, context); plain or async, 
 class NodeEvents:
     """The API behind `node.events`. Limits: 64 characters per name, 512 bytes per payload, 1000 per response."""
 
-    def __init__(self, events: Events, lifetime: Lifetime) -> None:
+    def __init__(self, events: Events, lifetime: Lifetime, context_for: Callable[[str], Context]) -> None:
+        self._context_for = context_for
         self._events = events
         self._lifetime = lifetime
 
@@ -58,13 +59,13 @@ class NodeEvents:
 
     def on_event(self, name: str, listener: Listener) -> Callable[[], None]:
         """Call `listener(payload, context)` for each event of that name. Return a function that unsubscribes."""
-        return self._events.on_event(name, lambda peer, payload: listener(unpack(payload), Context(peer, math.inf)))
+        return self._events.on_event(name, lambda peer, payload: listener(unpack(payload), self._context_for(peer)))
 
     def on_query(self, name: str, listener: Listener) -> None:
         """Respond to queries of this name with the result of `listener(payload, context)`, unless that is None."""
 
         def answer(peer: str, payload: bytes) -> bytes | Awaitable[bytes | None] | None:
-            found = listener(unpack(payload), Context(peer, math.inf))
+            found = listener(unpack(payload), self._context_for(peer))
             return _later(found) if inspect.isawaitable(found) else _packed(found)
 
         self._events.on_query(name, answer)

@@ -27,6 +27,12 @@ MAX_TOPICS = 256  # with a value, on one node
 MAX_VALUE_BYTES = 60_000
 
 
+def check_topic(topic: object) -> None:
+    """Raise InvalidInput unless this is a valid name for a user's topic."""
+    if not (isinstance(topic, str) and 0 < len(topic) <= MAX_TOPIC_LENGTH and topic.isprintable()):
+        raise InvalidInput(f"topic: must be a string of 1 to {MAX_TOPIC_LENGTH} printable characters")
+
+
 class LiveUpdate(msgspec.Struct, frozen=True):
     """A member's newest value of a topic. `value` is None once it is withdrawn, has expired or its member is gone."""
 
@@ -103,8 +109,7 @@ class LiveTopics:
     def _declare(self, topic: str) -> Topic[bytes]:
         if self._is_closed:
             raise Closed("this node has stopped; start another one")
-        if not (isinstance(topic, str) and 0 < len(topic) <= MAX_TOPIC_LENGTH and topic.isprintable()):
-            raise InvalidInput(f"topic: must be a string of 1 to {MAX_TOPIC_LENGTH} printable characters")
+        check_topic(topic)
         return Topic(f"app.{topic}", bytes, interval_s=0.01, is_shared=True)
 
     def _withdraw(self, topic: str) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import math
 import time
 import traceback
 from collections import Counter
@@ -62,8 +63,14 @@ class UserHandlers:
     def __init__(self, fault: Callable[[BaseException], FaultError]) -> None:
         self._fault = fault
         self._is_spent = TimeSlice().is_spent
+        self._is_reserve_spent = TimeSlice().is_spent
+        self._waiting: Counter[str] = Counter()  # calls by peer
         self._logged: Counter[tuple[Any, ...]] = Counter()
         self._period_ends_at = 0.0
+
+    def gossip_context(self, peer: str) -> Context:
+        """Return the context for a listener of a peer's event or query."""
+        return Context(peer, math.inf, node=self.node)
 
     def responder(self, handler: UserHandler) -> Callable[[Incoming], Reply]:
         """Return the function that responds to a handler's calls."""
@@ -99,8 +106,8 @@ class UserHandlers:
     ) -> bytes:
         """Run a handler in its turn. returned: its result, if it has been called already."""
         try:
-            while incoming.channel != "coordination" and self._is_spent():  # noqa: ASYNC110 - yields, does not poll
-                await asyncio.sleep(0)
+            if self._is_spent() and incoming.channel != "coordination":
+                await self._wait_for_turn(incoming.peer)
             result = handler(unpack(incoming.body), context) if returned is None else returned
             if type(result) is CoroutineType or inspect.isawaitable(result):
                 result = await result
@@ -113,6 +120,18 @@ class UserHandlers:
             if isinstance(error, asyncio.CancelledError) and (task := asyncio.current_task()) and task.cancelling():
                 raise
             raise self._failed(incoming, error) from error
+
+    async def _wait_for_turn(self, peer: str) -> None:
+        """Peers without a backlog share a second time slice, so that they do not wait behind another's flood."""
+        is_spent = self._is_spent if self._waiting[peer] else self._is_reserve_spent
+        self._waiting[peer] += 1
+        try:
+            while is_spent():  # noqa: ASYNC110 - yields to the loop
+                await asyncio.sleep(0)
+        finally:
+            self._waiting[peer] -= 1
+            if not self._waiting[peer]:
+                del self._waiting[peer]
 
     def _failed(self, incoming: Incoming, error: BaseException) -> FaultError:
         """Log a handler's traceback, and return the error response."""

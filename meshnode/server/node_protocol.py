@@ -160,7 +160,15 @@ class ServedNode(Protocol):
         """Return each tool's name, description and JSON Schema parameters."""
         ...
 
-    async def call(self, peer: str, method: str, args: Any, *, timeout_s: float | None = None) -> Any:
+    async def call(
+        self,
+        peer: str,
+        method: str,
+        args: Any,
+        *,
+        timeout_s: float | None = None,
+        channel: Literal["inference", "coordination"] = "inference",
+    ) -> Any:
         """Call a peer's handler. A `timeout_s` of None uses the node's default."""
         ...
 

@@ -101,22 +101,23 @@ async def test_coordination_calls_past_the_limits_are_rejected_and_writes_contin
 
 
 @pytest.mark.parametrize("is_async", [False, True])
-async def test_a_coordination_call_overtakes_a_backlog_of_busy_handlers(nodes, is_async):
+async def test_coordination_and_other_callers_overtake_a_backlog_of_busy_handlers(nodes, is_async):
     done, urgent = [], []
 
     def work(number, _context):
         if number == 10:
             urgent.append(asyncio.ensure_future(caller.call("server", "count", channel="coordination")))
-        if not (urgent and urgent[0].done()):
+            urgent.append(asyncio.ensure_future(server.call("server", "count")))
+        if not (urgent and all(call.done() for call in urgent)):
             time.sleep(0.01)
         done.append(number)
 
     async def work_async(number, context):
         work(number, context)
 
-    _, caller = await pair(nodes, work=work_async if is_async else work, count=lambda *_: len(done))
+    server, caller = await pair(nodes, work=work_async if is_async else work, count=lambda *_: len(done))
     await asyncio.gather(*(caller.call("server", "work", number) for number in range(300)))
-    assert await urgent[0] < 200
+    assert max(await asyncio.gather(*urgent)) < 200
     assert sorted(done) == list(range(300))
 
 
