@@ -146,7 +146,7 @@ class State(Protocol):
         ...
 
     def check(self, command: Command) -> None:
-        """Raise InvalidInput if the local state would reject the command."""
+        """Raise InvalidInput if the local state would reject the command. It may lag, so call `barrier` first."""
         ...
 
     def propose(self, command: Command, timeout_s: float = 10.0) -> Awaitable[Result]:

@@ -25,6 +25,7 @@ from typing import TYPE_CHECKING, Any
 import structlog
 
 from consensus.machines.sessions import Renew, Start, Stop
+from consensus.machines.sessions import Sessions as SessionTable
 from meshnode.core.serialization import pack
 from meshnode.core.task_context import current_session
 from meshnode.errors import InvalidInput, MeshError, NoLeader
@@ -107,11 +108,12 @@ class Session:
         self._started = True
         begin = Start(self._id, self._sessions.owner, int(self._ttl_s * 1000), dict(self._metadata))
         self._state.follow()
-        self._state.check(begin)
+        if (refusal := SessionTable().check(begin)) is not None:  # only the arguments: the local copy may lag
+            raise InvalidInput(refusal.message)
         await self._state.propose(begin)
         self._sessions.opened.add(self)
         self._renewing = asyncio.get_running_loop().create_task(self._renew())
-        if not self.alive:  # the local copy lags and would reject the session's variables
+        if not self.alive:  # the local copy lags
             with contextlib.suppress(MeshError):
                 await self._state.barrier("linearizable")
 

@@ -16,6 +16,7 @@ A node that has not synced since it started reads the state it recovered, and lo
 nothing, reads raise NoLeader instead of returning defaults (see `meshnode.core.state_freshness`).
 
 Writes are applied exactly once despite retries. If the outcome cannot be determined, they raise OutcomeUnknown.
+The local copy may lag, so it rejects or skips a write only after a linearizable barrier.
 """
 
 from __future__ import annotations
@@ -31,6 +32,7 @@ from weakref import ref
 
 import structlog
 
+from consensus.machines.composite import Result
 from consensus.machines.values import Declaration
 from consensus.machines.variables import Compare, Compared, Register, Set, Unregister, Written
 from meshnode.errors import AppError, ConfigError, InvalidInput, MeshError, NoLeader
@@ -148,17 +150,9 @@ class Variables:
     async def set(
         self, name: str, value: Any, *, metadata: Mapping[str, str] | None = None, timeout_s: float = WRITE_TIMEOUT_S
     ) -> int:
-        """Change a value and return its version. Raises InvalidInput (nothing was sent), NoLeader, OutcomeUnknown."""
-        self._check_backend()
-        wall_ms = time.time_ns() // 1_000_000
-        state, command = self._state, Set(name, value, dict(metadata) if metadata else {}, self._writer, wall_ms)
-        refusal = state.machine.variables.check(command)
-        if refusal is not None and state.machine.variables.get(name) is None:
-            await self._catch_up(name, timeout_s)
-            refusal = state.machine.variables.check(command)
-        if refusal is not None:
-            raise InvalidInput(refusal.message)
-        result = await state.propose(command, timeout_s)
+        """Change a value and return its version. Raises InvalidInput, NoLeader or OutcomeUnknown."""
+        command = Set(name, value, dict(metadata) if metadata else {}, self._writer, time.time_ns() // 1_000_000)
+        result = await self._write(command, timeout_s)
         assert isinstance(result, Written)
         return result.version
 
@@ -172,11 +166,8 @@ class Variables:
         timeout_s: float = WRITE_TIMEOUT_S,
     ) -> bool:
         """Compare and set: change the value only if it is `expected`. Returns whether it was changed."""
-        self._check_backend()
         command = Compare(name, expected, value, dict(metadata or {}), self._writer, _wall_ms())
-        await self._catch_up(name, timeout_s)
-        self._state.check(command)
-        result = await self._state.propose(command, timeout_s)
+        result = await self._write(command, timeout_s)
         assert isinstance(result, Compared)
         return result.swapped
 
@@ -278,19 +269,36 @@ class Variables:
             session=session,
         )
         command = Register(declaration, self._writer)
-        await self._state.synced(timeout_s)
+        timeout_s = await catch_up(self._state, timeout_s)
         self._state.check(command)
         known = self._state.machine.variables.get(variable.name)
         if known is None or known.declaration != declaration:
             await self._state.propose(command, timeout_s)
 
-    async def _catch_up(self, name: str, timeout_s: float) -> None:
-        """Before writing an unknown variable, sync the local copy and register the app's declaration if needed."""
-        known = self._state.machine.variables
-        if known.get(name) is None:
-            await self._state.barrier("linearizable", timeout_s)
-            if known.get(name) is None and name in self.declared:
-                await self._register(self.declared[name], None, timeout_s)
+    async def _write(self, command: Set | Compare, timeout_s: float) -> Result:
+        """Propose a write, after registering the app's declaration if the variable does not exist."""
+        self._check_backend()
+        state, name = self._state, command.name
+        if state.machine.variables.check(command) is None:
+            try:
+                return await state.propose(command, timeout_s)
+            except InvalidInput:
+                if name not in self.declared:  # otherwise it may have been removed, and is registered again
+                    raise
+        timeout_s = await catch_up(state, timeout_s)
+        if state.machine.variables.get(name) is None and name in self.declared:
+            await self._register(self.declared[name], None, timeout_s)
+            timeout_s = await catch_up(state, timeout_s)
+        state.check(command)
+        return await state.propose(command, timeout_s)
+
+
+async def catch_up(state: State, timeout_s: float) -> float:
+    """Bring the local copy up to date for a write that depends on it, and return the time left. Raises NoLeader."""
+    clock = asyncio.get_running_loop().time
+    deadline = clock() + timeout_s
+    await state.barrier("linearizable", timeout_s)
+    return deadline - clock()
 
 
 @contextlib.contextmanager

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, contextmanager, suppress
 from typing import Any, Literal, NamedTuple, TypeAlias
 from urllib.parse import quote
 
@@ -64,11 +64,8 @@ def at_node(node: MeshConnection) -> Iterator[CopyBackend]:
     found = node.any_node()
 
     def read() -> list[dict[str, Any]]:
-        known: list[dict[str, Any]] = get(found, "/variables")
-        if not known:
-            return known
-        # One linearizable read brings the node's whole copy up to date.
-        get(found, f"/variables/{quote(known[0]['name'], safe='')}?consistency=linearizable")
+        with suppress(InvalidInput):  # a linearizable read of any name brings the node's whole copy up to date
+            get(found, "/variables/_?consistency=linearizable")
         return get(found, "/variables")  # type: ignore[no-any-return]
 
     def write(one: VariableDescription, is_changed: bool) -> None:

@@ -23,6 +23,7 @@ from meshnode.mesh import Consistency
 from meshnode.server.node_protocol import ServedNode
 from meshnode.server.responses import error_response, json_response, to_json
 from meshnode.server.routes import node_of
+from meshnode.state.variables import catch_up
 
 MAX_BODY_BYTES = 1024 * 1024  # fits two maximum-length strings, fully escaped
 BEAT_S = 5.0
@@ -111,13 +112,15 @@ async def write_variable(request: Request) -> Response:
     name, variables = request.path_params["name"], node.variables
     match body.op:
         case "set":
-            value = await _value(node, name, body.value)
-            version = await variables.set(name, value, metadata=body.metadata, timeout_s=body.timeout_s)
+            timeout_s = await catch_up(variables.state, body.timeout_s)
+            value = _value(node, name, body.value)
+            version = await variables.set(name, value, metadata=body.metadata, timeout_s=timeout_s)
             audit("variable.set", target=name, version=version)
             return json_response({"name": name, "value": value, "version": version})
         case "cas":
-            expected, value = await _value(node, name, body.expected), await _value(node, name, body.value)
-            swapped = await variables.cas(name, expected, value, metadata=body.metadata, timeout_s=body.timeout_s)
+            timeout_s = await catch_up(variables.state, body.timeout_s)
+            expected, value = _value(node, name, body.expected), _value(node, name, body.value)
+            swapped = await variables.cas(name, expected, value, metadata=body.metadata, timeout_s=timeout_s)
             if swapped:
                 audit("variable.set", target=name)
             return json_response({"name": name, "swapped": swapped})
@@ -140,10 +143,12 @@ async def write_variable(request: Request) -> Response:
             return json_response({"name": name, "registered": False})
 
 
-async def _value(node: ServedNode, name: str, text: str) -> Any:
-    await node.variables.get(name)  # raises if the variable is unknown
-    known = next((each for each in node.variables.describe() if each["name"] == name), None)
-    return text if known is None else _read(name, text, known["type"], known["choices"])
+def _value(node: ServedNode, name: str, text: str) -> Any:
+    """Parse a value by the variable's type in the local copy, which must be up to date."""
+    node.variables.peek(name)  # raises if the variable is unknown
+    known = node.variables.state.machine.variables.get(name)
+    declaration = node.variables.declared[name] if known is None else known.declaration
+    return _read(name, text, declaration.kind, list(declaration.choices or ()))
 
 
 def _read(name: str, text: str, kind: str, choices: list[str]) -> Any:
