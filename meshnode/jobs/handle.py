@@ -65,6 +65,8 @@ class JobHandle(RunHandle):
         return await super()._not_done_error(record)
 
     async def _control(self, action: Action, budget: float | None = None) -> None:
+        if budget is not None:
+            await self._mesh.state.barrier("linearizable")
         is_restart = budget is not None and self.status == "running" and (await self.stored.state()).is_running
         if is_restart and (await self.stored.spec()).restart == "never":
             raise InvalidInput(f"a new budget restarts job {self.id}, which has --restart never; pause it first")

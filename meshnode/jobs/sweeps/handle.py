@@ -77,10 +77,12 @@ class SweepHandle:
 
     async def cancel(self) -> None:
         """Cancel the unfinished members permanently."""
+        await self._mesh.state.barrier("linearizable")
         await self._control(UNFINISHED, JobHandle.cancel, self.jobs[::-1])  # so that no queued one gets a freed slot
 
     async def pause(self) -> None:
         """Stop the unfinished members until they are resumed."""
+        await self._mesh.state.barrier("linearizable")
         await self._control(UNFINISHED, JobHandle.pause, self.jobs[::-1])
 
     async def resume(self, *, budget_usd: float | None = None, prices: Prices | None = None) -> None:
@@ -96,6 +98,7 @@ class SweepHandle:
 
     async def delete(self) -> None:
         """Delete all members. Raises InvalidInput if one is queued or running."""
+        await self._mesh.state.barrier("linearizable")
         if any(one.status in ACTIVE for one in self.jobs):
             raise InvalidInput(f"{self.id} has members that are queued or running; cancel it first")
         await self._control(_PRECEDENCE, JobHandle.delete, self.jobs)

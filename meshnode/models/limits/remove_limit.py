@@ -33,6 +33,7 @@ class IsConfigured(Request[bool], array_like=True, frozen=True):
 
 async def end(mesh: Mesh, account: str) -> Rules:
     """Remove manual and learned limits and return the remaining rules. Raises NoLeader or OutcomeUnknown."""
+    await mesh.state.barrier("linearizable")
     ledger, remaining = mesh.state.machine.ledger, NONE
     for spelling in (account.startswith(USER) and ledger.spellings(account)) or (account,):
         remaining = remaining.over(await _end(mesh, spelling))

@@ -386,20 +386,21 @@ class LimitService:
 
     async def _commit_configured(self, account: str) -> None:
         rules = self._configured[account]
-        known = self.ledger.get(account)
-        if (NONE if known is None else known.configured) != rules:
-            try:
+        try:
+            await self._mesh.state.barrier("linearizable", PROPOSE_S)
+            known = self.ledger.get(account)
+            if self._configured.get(account) == rules != (NONE if known is None else known.configured):
                 await self.set(account, rules, "configuration")
                 self._log_commit(account, rules)
                 # Wait for the local replica to apply the limit, or requests could bypass it.
                 await self._mesh.state.barrier("linearizable", PROPOSE_S)
-            except MeshError as error:
-                why = f"cannot commit the limit of {name_of(account)}: {error}"
-                if isinstance(error, InvalidInput):
-                    raise InvalidInput(why) from None
-                if self._mesh.state.freshness.level != "current":
-                    raise self._no_leader() from None
-                raise Overloaded(why, retry_after_s=error.retry_after_s or 5.0) from None
+        except MeshError as error:
+            why = f"cannot commit the limit of {name_of(account)}: {error}"
+            if isinstance(error, InvalidInput):
+                raise InvalidInput(why) from None
+            if self._mesh.state.freshness.level != "current":
+                raise self._no_leader() from None
+            raise Overloaded(why, retry_after_s=error.retry_after_s or 5.0) from None
         if self._configured.get(account) == rules:  # otherwise a reload has changed it meanwhile
             del self._configured[account]
 

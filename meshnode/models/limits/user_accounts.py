@@ -33,15 +33,17 @@ async def accounts_of_user(state: State, account: str, *, is_paid: bool) -> list
                 "call started; send it from the call's own thread or a ThreadPoolExecutor, or use session.models"
             )
         return []
-    own = ledger.spellings(account)
-    copy, default = account.lower() + COPY_SUFFIX, ledger.rules(DEFAULT)
-    wanted = NONE if default is None else _unset_part(default, ledger, own)
-    if wanted != (ledger.rules(copy) or NONE):
+    copy = account.lower() + COPY_SUFFIX
+    if _unset_part(ledger, account) == (ledger.rules(copy) or NONE):
+        return [*ledger.spellings(account), copy]
+    await state.barrier("linearizable", COMMIT_S)  # an outdated default must not overwrite the copy
+    ledger = state.machine.ledger
+    if (wanted := _unset_part(ledger, account)) != (ledger.rules(copy) or NONE):
         if ledger.get(copy) is None and len(ledger) >= MAX_ACCOUNTS_WITH_COPIES:
             raise InvalidInput("too many users have the default limit; set it again after `--user '*' --end`")
         await commit_limit(state, Limit(copy, wanted))
         await state.barrier("linearizable", COMMIT_S)  # or the request could bypass it
-    return [*own, copy]
+    return [*ledger.spellings(account), copy]
 
 
 def copies_of_default(ledger: Ledger) -> list[str]:
@@ -49,9 +51,11 @@ def copies_of_default(ledger: Ledger) -> list[str]:
     return [name for name, _ in ledger if name.startswith(USER) and name.endswith(COPY_SUFFIX)]
 
 
-def _unset_part(default: Rules, ledger: Ledger, own: tuple[str, ...]) -> Rules:
+def _unset_part(ledger: Ledger, account: str) -> Rules:
     """Return the limits of the default that the user's own accounts do not set."""
-    rules = [ledger.rules(account) or NONE for account in own]
+    if (default := ledger.rules(DEFAULT)) is None:
+        return NONE
+    rules = [ledger.rules(own) or NONE for own in ledger.spellings(account)]
     kept = {
         kind: 0 if any(getattr(one, kind) for one in rules) else getattr(default, kind)
         for kind in ("requests", "tokens", "parallel", "money")

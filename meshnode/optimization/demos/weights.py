@@ -27,7 +27,7 @@ VARIABLES = {
 async def read(state: State, writer: str, timeout_s: float) -> Weights:
     """Read the current weights, registering missing variables. Raises NoLeader or InvalidInput."""
     variables = Variables(state, {}, writer)
-    await state.synced(timeout_s)
+    await state.barrier("linearizable", timeout_s)
     missing = [name for name in VARIABLES if state.machine.variables.get(name) is None]
     await asyncio.gather(
         *(

@@ -80,7 +80,7 @@ async def set_limit(request: Request) -> Response:
         raise InvalidInput("specify a limit: requests or tokens per minute, parallel calls, or a budget")
     if scopes[0] == "model":
         reject_model_group(given["model"], (offer for _, offer in node.models.offers()))
-    await state.synced()
+    await state.barrier("linearizable")  # the new rules are merged with the current ones
     if scopes[0] == "user":
         account = _spelling_in_use(state.machine, account)
     known = state.machine.ledger.get(account)
