@@ -198,7 +198,9 @@ class StandIn:
         parameters = {"type": "object", "properties": {"word": {"type": "string"}}, "required": ["word"]}
         return [{"name": "lookup", "description": "Synonyms of a word.", "parameters": parameters}]
 
-    async def call(self, peer: str, method: str, args: Any, *, timeout_s: float | None = None) -> Any:
+    async def call(
+        self, peer: str, method: str, args: Any, *, timeout_s: float | None = None, channel="inference"
+    ) -> Any:
         self.called.append((peer, method, args, timeout_s))
         if method == "unknown":
             raise UnknownMethod("this node has no handler 'unknown'; its handlers: echo")
