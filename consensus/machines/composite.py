@@ -42,7 +42,7 @@ from consensus.bft.certificate import Verify
 from consensus.decode_errors import UNDECODABLE
 from consensus.errors import ConsensusError
 from consensus.machines import api_keys, formats, ledger, promotions, rounds, runs, sessions, variables
-from consensus.machines.values import Refusal, RefusedByRule, refuse
+from consensus.machines.values import Json, Refusal, RefusedByRule, refuse
 from consensus.nested_msgpack import MALFORMED, MAX_NESTING, decode, is_too_deep
 from consensus.raft import client_sessions as clients
 
@@ -66,6 +66,7 @@ _WITH_RUNS = formats.SINCE[runs.CreateRun]
 _WITH_KEYS = formats.SINCE[api_keys.AddKey]
 _WITH_PROMOTIONS = formats.SINCE[promotions.Promote]
 _WITH_RANKINGS = formats.SINCE[rounds.OpenRankedRound]
+_WITH_JSON = formats.SINCE[Json]
 Result: TypeAlias = (
     variables.Written
     | variables.Compared
@@ -154,8 +155,13 @@ def decode_command(data: bytes) -> Command:
 
 
 def is_packable(command: Command) -> bool:
-    """Whether a command can be batched with `encode_all`."""
-    return type(command) is variables.Set and not command.metadata and not command.version
+    """Whether a command can be batched with `encode_all`. Earlier releases would skip a whole batch with JSON."""
+    return (
+        type(command) is variables.Set
+        and not command.metadata
+        and not command.version
+        and type(command.value) is not Json
+    )
 
 
 def encode_all(commands: Sequence[variables.Set]) -> bytes:
@@ -185,7 +191,7 @@ def format_needed(entry: bytes) -> int:
     if command is None or command.startswith((_SET_PREFIX, _SETS_PREFIX)):
         return formats.FIRST
     try:
-        return formats.SINCE.get(type(decode(_command_decoder, command)), formats.FIRST)
+        return formats.needed_by(decode(_command_decoder, command))
     except MALFORMED:
         return formats.FIRST
 
@@ -295,19 +301,22 @@ class Machine:
         written = self.format if reads is None else min(self.format, reads)
         unranked = [one for one in self.rounds if not isinstance(one, rounds.RankedRoundState)]
         ranked = [one for one in self.rounds if isinstance(one, rounds.RankedRoundState)]
+        known = [
+            one for one in self.variables.dump() if written >= _WITH_JSON or type(one.declaration.initial) is not Json
+        ]
         chunks = self._chunks(
             _Header(
                 written,
                 self.index,
                 self.log_ms,
                 len(self.sessions),
-                len(self.variables),
+                len(known),
                 len(unranked),
                 self.version,
             ),
             self._clients.dump(),
             list(self.sessions),
-            self.variables.dump(),
+            known,
             unranked,
             [
                 part.dump()

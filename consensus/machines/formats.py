@@ -28,8 +28,8 @@ from typing import Any
 
 import msgspec
 
-from consensus.machines import api_keys, ledger, promotions, rounds, runs
-from consensus.machines.values import Refusal, refuse
+from consensus.machines import api_keys, ledger, promotions, rounds, runs, variables
+from consensus.machines.values import Json, Refusal, refuse
 
 FIRST = 2  # the first released format; format 1 used entry indexes as versions
 
@@ -44,6 +44,7 @@ SINCE: dict[type, int] = {
     rounds.OpenRankedRound: 5,
     rounds.ShowRanking: 5,
     runs.AdoptRun: 5,
+    Json: 6,  # as the initial value of a Register
 }
 
 #: The newest format that this release supports.
@@ -76,9 +77,15 @@ def too_new(found: int) -> str:
     return f"the shared state has format {found}, this release of meshnode reads {NEWEST} at most: upgrade this node"
 
 
+def needed_by(command: Any) -> int:
+    """Return the format that a command needs."""
+    is_json = type(command) is variables.Register and type(command.declaration.initial) is Json
+    return SINCE.get(Json if is_json else type(command), FIRST)
+
+
 def too_early(now: int, command: Any) -> Refusal | None:
     """Return a rejection if the command's type needs a newer format than `now`, otherwise None."""
-    needed = SINCE.get(type(command), FIRST)
+    needed = needed_by(command)
     if needed <= now:
         return None
     message = f"it needs state format {needed}, but the mesh uses {now}: upgrade all nodes; see `meshnode status`"

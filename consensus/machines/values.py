@@ -7,6 +7,8 @@
     str       str         max_length, in characters
     choice    str         one of `choices`
     module    str         choices, if given; else a dotted name such as "ChainOfThought" or "app.strategies.Fast"
+    dict      Json        at most MAX_JSON_BYTES; needs state format 6
+    list      Json        the same
 
 A validation error is a `Refusal` that names the variable and the violated rule.
 """
@@ -23,12 +25,33 @@ import msgspec
 
 from consensus.errors import Refused
 
-Kind: TypeAlias = Literal["float", "int", "bool", "str", "choice", "module"]
-Value: TypeAlias = bool | int | float | str
+
+class Json(msgspec.Struct, array_like=True, frozen=True, gc=False, forbid_unknown_fields=True):
+    """A JSON object or array. Its writer validates it, so that replicas apply it without parsing.
+
+    `digest` decides equality. It ignores the order of keys, which `text` preserves.
+    """
+
+    text: bytes
+    digest: bytes
+
+    def __eq__(self, other: object) -> bool:
+        return type(other) is Json and self.digest == other.digest
+
+    def __ne__(self, other: object) -> bool:
+        return not self == other
+
+    def __hash__(self) -> int:
+        return hash(self.digest)
+
+
+Kind: TypeAlias = Literal["float", "int", "bool", "str", "choice", "module", "dict", "list"]
+Value: TypeAlias = bool | int | float | str | Json
 KINDS: tuple[Kind, ...] = get_args(Kind)
 
 MAX_NAME_LENGTH = 128
 MAX_TEXT_LENGTH = 65536
+MAX_JSON_BYTES = 65536
 MAX_CHOICES = 256
 MAX_HISTORY = 1000
 MAX_METADATA_KEYS = 16
@@ -94,12 +117,15 @@ def checked_value(declaration: Declaration, value: Any) -> Value:
     if kind == "float" and type(value) is int and _INT_MIN <= value <= _INT_MAX:
         value = float(value)
     # Compare exact types, because isinstance would accept a bool as an int.
-    if type(value) is not _TYPES[kind]:
-        raise refuse(name, "type", f"{_short_repr(value)} is a {type(value).__name__}, the variable is a {kind}")
+    given = ("dict" if value.text.startswith(b"{") else "list") if type(value) is Json else type(value).__name__
+    if type(value) is not _TYPES.get(kind, Json) or (type(value) is Json and given != kind):
+        raise refuse(name, "type", f"{_short_repr(value)} is a {given}, the variable is a {kind}")
     if isinstance(value, (float, int)):
         _check_number(declaration, value)
     elif isinstance(value, str):
         _check_string(declaration, value)
+    elif isinstance(value, Json) and len(value.text) > MAX_JSON_BYTES:
+        raise refuse(name, "max_length", f"{len(value.text)} bytes exceed the limit of {MAX_JSON_BYTES}")
     return cast("Value", value)
 
 
@@ -248,6 +274,8 @@ def _short_repr(value: Any) -> str:
 
 def _stable_repr(value: Any) -> str:
     """Like `repr`, but independent of which characters a Python version considers printable."""
+    if type(value) is Json:
+        return _short_repr(value.text.decode(errors="replace"))
     if type(value) is tuple:
         return f"({', '.join(map(_stable_repr, value))}{',' if len(value) == 1 else ''})"
     if type(value) is not str or value.isascii():

@@ -27,6 +27,7 @@ import msgspec
 from consensus.machines.values import (
     MAX_NAME_LENGTH,
     Declaration,
+    Json,
     Refusal,
     RefusedByRule,
     Value,
@@ -187,7 +188,7 @@ class Variable:
         self._range = open_range(declaration)
         self.longest = longest_text(declaration)
         # Whether its history may hold anything that counts towards MAX_TOTAL_BYTES.
-        self.has_text = type(self.value) is str or any(change.metadata for change in self.history)
+        self.has_text = type(self.value) in (str, Json) or any(change.metadata for change in self.history)
 
     def checked(self, value: Any) -> Value:
         """Validate a value, with fast paths for ASCII strings and numbers in range. Raises RefusedByRule."""
@@ -328,7 +329,7 @@ class Variables:
     def _size_with(self, known: Variable, values: Sequence[Any]) -> int:
         """Return the total size after writing these values, or -1 if they need full validation."""
         kinds = set(map(type, values))
-        if len(kinds) != 1:
+        if len(kinds) != 1 or Json in kinds:
             return -1
         (kind,) = kinds
         if kind is not str:
@@ -340,7 +341,7 @@ class Variables:
         if max(sizes) > known.longest or self._bytes + added > MAX_TOTAL_BYTES or not "".join(values).isascii():
             return -1
         evicted = max(0, len(history) + len(values) - known.declaration.history)
-        old = sum(_size(change.value, change.metadata) for change in islice(history, evicted))
+        old = sum(size_of(change.value, change.metadata) for change in islice(history, evicted))
         return self._bytes + added - old - sum(sizes[: max(0, evicted - len(history))])
 
     def _plain_size(self, known: Variable, command: Set) -> int:
@@ -357,7 +358,7 @@ class Variables:
         if len(history) == history.maxlen:
             oldest = history[0]
             old = oldest.value
-            size -= len(old) if type(old) is str and not oldest.metadata else _size(old, oldest.metadata)
+            size -= len(old) if type(old) is str and not oldest.metadata else size_of(old, oldest.metadata)
         return size if size <= MAX_TOTAL_BYTES else -1
 
     def remove_session(self, version: int, log_ms: int, session: str) -> list[Change]:
@@ -385,6 +386,12 @@ class Variables:
         known = self._by_name.get(name)
         if known is None and len(self._by_name) >= MAX_VARIABLES:
             raise refuse(name, "limit", f"there are {MAX_VARIABLES} variables already")
+        if (
+            known is None
+            and type(initial := declaration.initial) is Json
+            and self._bytes + size_of(initial, {}) > MAX_TOTAL_BYTES
+        ):
+            raise _size_limit_error(name)
         differing = None if known is None else difference(known.declaration, declaration)
         if differing is not None:
             raise refuse(name, "conflict", f"it is already declared differently: {differing}")
@@ -404,7 +411,7 @@ class Variables:
             metadata = checked_metadata(name, metadata)
         if command.writer:
             _check_writer(name, command.writer)
-        if (metadata or type(value) is str) and self._bytes_with(known, value, metadata) > MAX_TOTAL_BYTES:
+        if (metadata or type(value) in (str, Json)) and self._bytes_with(known, value, metadata) > MAX_TOTAL_BYTES:
             raise _size_limit_error(name)
         return known, value, metadata
 
@@ -430,11 +437,11 @@ class Variables:
     def _bytes_with(self, known: Variable, value: Value, metadata: dict[str, str]) -> int:
         """Return the total size after adding this change, allowing for eviction from the history."""
         history = known.history
-        size = self._bytes + _size(value, metadata)
+        size = self._bytes + size_of(value, metadata)
         if len(history) < history.maxlen:  # type: ignore[operator]  # maxlen is always set
             return size
         evicted = history[0]
-        return size - _size(evicted.value, evicted.metadata)
+        return size - size_of(evicted.value, evicted.metadata)
 
     def _register(self, version: int, log_ms: int, command: Register) -> tuple[Result, Change | None]:
         declaration = self._checked_declaration(command)
@@ -457,14 +464,14 @@ class Variables:
     def _put(self, variable: Variable) -> None:
         declaration = variable.declaration
         self._by_name[declaration.name] = variable
-        self._bytes += sum(_size(change.value, change.metadata) for change in variable.history)
+        self._bytes += sum(size_of(change.value, change.metadata) for change in variable.history)
         if declaration.session is not None:
             self._by_session.setdefault(declaration.session, set()).add(declaration.name)
 
     def _remove(self, version: int, log_ms: int, variable: Variable, writer: str) -> Change:
         declaration = variable.declaration
         del self._by_name[declaration.name]
-        self._bytes -= sum(_size(change.value, change.metadata) for change in variable.history)
+        self._bytes -= sum(size_of(change.value, change.metadata) for change in variable.history)
         if declaration.session is not None:
             names = self._by_session[declaration.session]
             names.discard(declaration.name)
@@ -475,9 +482,9 @@ class Variables:
         )
 
 
-def _size(value: Value, metadata: dict[str, str]) -> int:
+def size_of(value: Value, metadata: dict[str, str]) -> int:
     """Return a change's size for MAX_TOTAL_BYTES. Numbers are bounded by MAX_VARIABLES and MAX_HISTORY instead."""
-    size = len(value) if type(value) is str else 0
+    size = len(value) if type(value) is str else len(value.text) if type(value) is Json else 0
     return size + sum(len(key) + len(text) for key, text in metadata.items()) if metadata else size
 
 

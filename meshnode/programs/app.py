@@ -170,7 +170,7 @@ class App:
     ) -> Variable[T]:
         """Declare a shared variable and return its declaration, which programs use to read it.
 
-        type: float, int, bool, str, "choice" or "module".
+        type: float, int, bool, str, dict, list, "choice" or "module".
         ge, le: the smallest and the largest number that is allowed.
         choices: the allowed values of a str or choice variable; for a module, a dict from each choice to its builder.
         """

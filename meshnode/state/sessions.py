@@ -30,6 +30,7 @@ from meshnode.core.serialization import pack
 from meshnode.core.task_context import current_session
 from meshnode.errors import InvalidInput, MeshError, NoLeader
 from meshnode.mesh import State
+from meshnode.state.json_values import for_reader
 from meshnode.state.variables import OWN_WRITES_S, Variables
 
 if TYPE_CHECKING:
@@ -85,7 +86,11 @@ class Session:
         """Return the session's variables as a serialized mapping, or None if it has none."""
         machine = self._state.machine
         if self._packed[0] != machine.index:
-            own = {one.declaration.name: one.value for one in machine.variables if one.declaration.session == self._id}
+            own = {
+                one.declaration.name: for_reader(one.value)
+                for one in machine.variables
+                if one.declaration.session == self._id
+            }
             self._packed = machine.index, pack(own) if own else None
         return self._packed[1]
 

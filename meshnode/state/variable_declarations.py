@@ -16,22 +16,28 @@ from types import MappingProxyType
 from typing import Any, Generic, Literal, TypeAlias, TypeVar
 
 from meshnode.errors import AppError, InvalidInput, NoLeader
+from meshnode.state.json_values import for_reader, to_stored
 
 T = TypeVar("T")
 
-Kind: TypeAlias = Literal["float", "int", "bool", "str", "choice", "module"]
+Kind: TypeAlias = Literal["float", "int", "bool", "str", "choice", "module", "dict", "list"]
 _KINDS: Mapping[Any, Kind] = {
     float: "float",
     int: "int",
     bool: "bool",
     str: "str",
+    dict: "dict",
+    list: "list",
     "float": "float",
     "int": "int",
     "bool": "bool",
     "str": "str",
+    "dict": "dict",
+    "list": "list",
     "choice": "choice",
     "module": "module",
 }
+_TYPES = {"int": int, "bool": bool, "str": str, "dict": dict, "list": list, "choice": None, "module": str}
 
 _OUTSIDE_A_RUN: Mapping[str, Any] = MappingProxyType({})
 #: The variable values in the current context. A worker sets this around each program call.
@@ -45,19 +51,38 @@ JOB_VALUES = "_MESHNODE_JOB_VARIABLES"
 UNKNOWN_STATE = ""
 
 
-class _UnknownVariables(Mapping[str, Any]):
-    """The variables of a run while the shared values are unknown.
-
-    It holds only the run's overrides. Reading any other variable raises NoLeader, so that no default is used instead.
-    """
+class _CopiedVariables(Mapping[str, Any]):
+    """The variables of a run, with a new copy of a dict or list for each read."""
 
     def __init__(self, values: Mapping[str, Any]) -> None:
         self._values = values
 
     def __getitem__(self, name: str) -> Any:
+        return for_reader(self._values[name])
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._values)
+
+    def __len__(self) -> int:
+        return len(self._values)
+
+    def copy(self) -> dict[str, Any]:
+        return dict(self)
+
+    def __repr__(self) -> str:
+        return repr(dict(self._values))
+
+
+class _UnknownVariables(_CopiedVariables):
+    """The variables of a run while the shared values are unknown.
+
+    It holds only the run's overrides. Reading any other variable raises NoLeader, so that no default is used instead.
+    """
+
+    def __getitem__(self, name: str) -> Any:
         if name not in self._values:
             raise NoLeader(self._values[UNKNOWN_STATE])
-        return self._values[name]
+        return super().__getitem__(name)
 
     def __iter__(self) -> Iterator[str]:
         raise NoLeader(self._values[UNKNOWN_STATE])
@@ -68,7 +93,9 @@ class _UnknownVariables(Mapping[str, Any]):
 
 def guarded(values: Mapping[str, Any]) -> Mapping[str, Any]:
     """Return the variables that a program sees. If the pushed values are unknown, reading them raises NoLeader."""
-    return _UnknownVariables(values) if UNKNOWN_STATE in values else values
+    if UNKNOWN_STATE in values:
+        return _UnknownVariables(values)
+    return values if {dict, list}.isdisjoint(map(type, values.values())) else _CopiedVariables(values)
 
 
 def _value_outside_a_run(variable: Variable[Any]) -> Any:
@@ -93,7 +120,7 @@ class Variable(Generic[T]):
 
     name: str
     kind: Kind
-    initial: T
+    initial: T = field(hash=False)
     ge: float | None = None
     le: float | None = None
     choices: tuple[Any, ...] | None = None
@@ -123,7 +150,7 @@ class Variable(Generic[T]):
         """
         values = variables_here.get()
         value: T = _value_outside_a_run(self) if values is _OUTSIDE_A_RUN else values.get(self.name, self.initial)
-        return value
+        return for_reader(value) if value is self.initial else value
 
     def build(self, *args: Any, **options: Any) -> Any:
         """Build the chosen strategy now. Only for kind "module"."""
@@ -132,15 +159,17 @@ class Variable(Generic[T]):
         return self.modules[str(self.get())](*args, **options)
 
     def _typed(self, value: Any) -> Any:
+        if self.kind in ("dict", "list"):
+            value = for_reader(to_stored(self.name, value))
         kind = type(value)
         if self.kind == "float" and kind in (int, float):
             number = float(value)
             if math.isnan(number):
                 raise InvalidInput(f"variable {self.name!r} must be a number, not nan")
             return number
-        expected = {"int": int, "bool": bool, "str": str, "choice": None, "module": str}.get(self.kind, float)
+        expected = _TYPES.get(self.kind, float)
         if expected is not None and kind is not expected:
-            raise InvalidInput(f"variable {self.name!r} must be of type {expected.__name__}, not {value!r}")
+            raise InvalidInput(f"variable {self.name!r} must be of type {expected.__name__}, not {value!r:.200}")
         return value
 
 
@@ -157,7 +186,7 @@ def declare(
     """Build a declaration. Raises AppError if it is inconsistent or its initial value is invalid."""
     if kind not in _KINDS:
         raise AppError(
-            f"variable {name!r}: the type must be one of float, int, bool, str, 'choice', 'module', not {kind!r}"
+            f"variable {name!r}: the type must be float, int, bool, str, dict, list, 'choice' or 'module', not {kind!r}"
         )
     known = _KINDS[kind]
     if (ge is not None or le is not None) and known not in ("float", "int"):

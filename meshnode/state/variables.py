@@ -37,6 +37,8 @@ from consensus.machines.values import Declaration
 from consensus.machines.variables import Compare, Compared, Register, Set, Unregister, Written
 from meshnode.errors import AppError, ConfigError, InvalidInput, MeshError, NoLeader
 from meshnode.mesh import Consistency, State
+from meshnode.recovery import Reason
+from meshnode.state.json_values import for_reader, to_stored
 from meshnode.state.variable_declarations import connected, declare
 from meshnode.state.watch import VariableChange as VariableChange  # re-exported for compatibility
 from meshnode.state.watch import Watch as Watch
@@ -102,7 +104,7 @@ class Variables:
             with contextlib.suppress(NoLeader):
                 await state.reach(state.written_index, OWN_WRITES_S)
         known = state.machine.variables.get(name)
-        return self.peek(name, default) if known is None else known.value
+        return self.peek(name, default) if known is None else for_reader(known.value)
 
     def peek(self, name: str, default: Any = _MISSING) -> Any:
         """Return the local value without waiting, for synchronous code. Raises NoLeader if it is unknown."""
@@ -110,10 +112,10 @@ class Variables:
         self._state.freshness.check()
         known = self._state.machine.variables.get(name)
         if known is not None:
-            return known.value
+            return for_reader(known.value)
         declared = self.declared.get(name)
         if declared is not None:
-            return declared.initial
+            return for_reader(declared.initial)
         if default is not _MISSING:
             return default
         if self._state.freshness.is_known and not self._state.freshness.is_synced:
@@ -126,7 +128,7 @@ class Variables:
         self._state.freshness.check()
         values = {name: variable.initial for name, variable in self.declared.items()}
         values.update((variable.declaration.name, variable.value) for variable in self._state.machine.variables)
-        return values
+        return {name: for_reader(value) for name, value in values.items()}
 
     def describe(self) -> list[dict[str, Any]]:
         """Each variable's declaration, value and version, sorted by name. session: whether it ends with a session."""
@@ -135,9 +137,9 @@ class Variables:
             {
                 "name": variable.declaration.name,
                 "type": variable.declaration.kind,
-                "value": variable.value,
+                "value": for_reader(variable.value),
                 "version": variable.version,
-                "initial": variable.declaration.initial,
+                "initial": for_reader(variable.declaration.initial),
                 "ge": variable.declaration.ge,
                 "le": variable.declaration.le,
                 "choices": list(variable.declaration.choices),
@@ -151,6 +153,7 @@ class Variables:
         self, name: str, value: Any, *, metadata: Mapping[str, str] | None = None, timeout_s: float = WRITE_TIMEOUT_S
     ) -> int:
         """Change a value and return its version. Raises InvalidInput, NoLeader or OutcomeUnknown."""
+        value = to_stored(name, value)
         command = Set(name, value, dict(metadata) if metadata else {}, self._writer, time.time_ns() // 1_000_000)
         result = await self._write(command, timeout_s)
         assert isinstance(result, Written)
@@ -166,6 +169,7 @@ class Variables:
         timeout_s: float = WRITE_TIMEOUT_S,
     ) -> bool:
         """Compare and set: change the value only if it is `expected`. Returns whether it was changed."""
+        expected, value = to_stored(name, expected), to_stored(name, value)
         command = Compare(name, expected, value, dict(metadata or {}), self._writer, _wall_ms())
         result = await self._write(command, timeout_s)
         assert isinstance(result, Compared)
@@ -244,6 +248,9 @@ class Variables:
                     await self._register(variable, None, WRITE_TIMEOUT_S)
                     break
                 except InvalidInput as refused:
+                    if refused.reason == Reason.NEEDS_UPGRADE:  # its first write after the upgrade registers it
+                        log.warning("cannot register a variable", variable=variable.name, why=str(refused))
+                        break
                     log.warning(
                         "the app declares a variable differently; keeping the mesh's declaration. To "
                         "use the app's, run `meshnode vars unregister` and restart the nodes",
@@ -261,7 +268,7 @@ class Variables:
         declaration = Declaration(
             variable.name,
             variable.kind,
-            variable.initial,
+            to_stored(variable.name, variable.initial),
             variable.ge,
             variable.le,
             tuple(str(choice) for choice in variable.choices or ()),
@@ -273,7 +280,13 @@ class Variables:
         self._state.check(command)
         known = self._state.machine.variables.get(variable.name)
         if known is None or known.declaration != declaration:
-            await self._state.propose(command, timeout_s)
+            try:
+                await self._state.propose(command, timeout_s)
+            except InvalidInput as error:
+                if error.reason != Reason.NEEDS_UPGRADE:
+                    raise
+                problem = f"{variable.kind} variables are available once all nodes are upgraded"
+                raise InvalidInput(f"{problem}; see `meshnode members --releases`", reason=error.reason) from None
 
     async def _write(self, command: Set | Compare, timeout_s: float) -> Result:
         """Propose a write, after registering the app's declaration if the variable does not exist."""

@@ -17,9 +17,10 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from consensus.machines.variables import Change
+from consensus.machines.variables import Change, size_of
 from meshnode.core.runtime.streams import Stream
 from meshnode.mesh import State
+from meshnode.state.json_values import for_reader
 
 MAX_WAITING_BYTES = 64 << 20
 CHANGE_BYTES = 512  # estimated size of a change without its strings
@@ -59,10 +60,10 @@ def public(change: Change, missed: Missed | None = None) -> VariableChange:
     return VariableChange(
         name=change.name,
         what=change.what,
-        value=change.value,
+        value=for_reader(change.value),
         version=change.version,
         before=change.before,
-        metadata=change.metadata,
+        metadata=dict(change.metadata),
         writer=change.writer,
         wall_ms=change.wall_ms,
         missed=missed,
@@ -80,7 +81,7 @@ class Watch(Stream[VariableChange]):
         self._seen = after  # last version delivered or reported as missed
         self._has_cursor = False
         self._missed: Missed | None = None  # reported with the next change
-        self._waiting: deque[VariableChange] = deque()
+        self._waiting: deque[tuple[Change, Missed | None]] = deque()
         self._waiting_bytes = 0
         self._wakeup = asyncio.Event()
         self._stop: Callable[[], None] = lambda: None
@@ -104,7 +105,7 @@ class Watch(Stream[VariableChange]):
 
     def take(self) -> list[VariableChange]:
         """Remove and return all queued changes, oldest first."""
-        taken = list(self._waiting)
+        taken = [public(*one) for one in self._waiting]
         self._waiting.clear()
         self._waiting_bytes = 0
         return taken
@@ -122,9 +123,9 @@ class Watch(Stream[VariableChange]):
                 raise StopAsyncIteration
             self._wakeup.clear()
             await self._wakeup.wait()
-        change = self._waiting.popleft()
+        change, missed = self._waiting.popleft()
         self._waiting_bytes -= _size(change)
-        return change
+        return public(change, missed)
 
     def _catch_up(self, *, jumped: bool) -> None:
         machine = self._state.machine
@@ -162,19 +163,17 @@ class Watch(Stream[VariableChange]):
 
     def _enqueue(self, change: Change) -> None:
         waiting = self._waiting
-        given = public(change, self._missed)
+        waiting.append((change, self._missed))
         self._missed = None
-        waiting.append(given)
-        self._waiting_bytes += _size(given)
+        self._waiting_bytes += _size(change)
         while self._waiting_bytes > MAX_WAITING_BYTES and len(waiting) > 1:
-            oldest, following = waiting.popleft(), waiting[0]
+            (oldest, gap_before), (following, gap_after) = waiting.popleft(), waiting[0]
             self._waiting_bytes -= _size(oldest)
-            first = oldest.version if oldest.missed is None else oldest.missed.first
-            last = oldest.version if following.missed is None else max(oldest.version, following.missed.last)
-            waiting[0] = msgspec.structs.replace(following, missed=Missed(first, last))
+            first = oldest.version if gap_before is None else gap_before.first
+            last = oldest.version if gap_after is None else max(oldest.version, gap_after.last)
+            waiting[0] = following, Missed(first, last)
         self._wakeup.set()
 
 
-def _size(change: VariableChange) -> int:
-    text = len(change.value) if type(change.value) is str else 0
-    return CHANGE_BYTES + text + sum(len(key) + len(value) for key, value in change.metadata.items())
+def _size(change: Change) -> int:
+    return CHANGE_BYTES + size_of(change.value, change.metadata)

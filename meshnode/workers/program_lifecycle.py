@@ -24,6 +24,7 @@ from typing import Any
 
 from meshnode.errors import AppError
 from meshnode.programs.isolation.program_copies import Built
+from meshnode.state.json_values import for_reader
 from meshnode.state.variable_declarations import variables_here
 from meshnode.workers.program_session import ProgramSession
 
@@ -48,7 +49,7 @@ class TrackedVariables(Mapping[str, Any]):
         value = self.seen[name] = self._values.get(name, _MISSING)
         if value is _MISSING:
             raise KeyError(name)
-        return value
+        return for_reader(value)  # `init` may change it
 
     def __iter__(self) -> Iterator[str]:
         self.seen.update(self._values)
@@ -126,6 +127,8 @@ class ProgramLifecycle:
 
 
 def _same(one: Any, other: Any) -> bool:
+    if type(one) in (dict, list):
+        return repr(one) == repr(other)  # unlike ==, this tells True from 1
     return one is other or (type(one) is type(other) and bool(one == other))
 
 

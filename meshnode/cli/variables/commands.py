@@ -185,7 +185,9 @@ def history(name: str, node: MeshConnection, as_json: bool) -> None:
 
 @variables.command(cls=DashValueCommand)
 @click.argument("name")
-@click.argument("kind", metavar="TYPE", type=click.Choice(["float", "int", "bool", "str", "choice", "module"]))
+@click.argument(
+    "kind", metavar="TYPE", type=click.Choice(["float", "int", "bool", "str", "dict", "list", "choice", "module"])
+)
 @click.argument("initial")
 @click.option("--ge", type=float, help="The smallest value allowed.")
 @click.option("--le", type=float, help="The largest value allowed.")
@@ -206,7 +208,7 @@ def register(
 ) -> None:
     """Declare a variable for the whole mesh.
 
-    Repeating an identical declaration has no effect.
+    Write a dict or list as JSON. Repeating an identical declaration has no effect.
     """
     body = {
         "op": "register",
@@ -278,7 +280,7 @@ def _quoted(name: str) -> str:
 
 
 def _shown(value: Any) -> str:
-    return value if isinstance(value, str) else json.dumps(value)
+    return value if isinstance(value, str) else json.dumps(value, ensure_ascii=False)
 
 
 def _rule(variable: dict[str, Any]) -> str:

@@ -16,7 +16,7 @@ _BOOLEANS = {
 
 
 def parse_typed(text: str, kind: str, choices: Iterable[str] = ()) -> Any:
-    """Parse a value of kind "float", "int", "bool", "str", "choice" or "module". Raises InvalidInput.
+    """Parse a value of kind "float", "int", "bool", "str", "dict", "list", "choice" or "module". Raises InvalidInput.
 
     The variable itself checks bounds and choices.
     """
@@ -25,6 +25,12 @@ def parse_typed(text: str, kind: str, choices: Iterable[str] = ()) -> Any:
         return text
     if kind in ("choice", "module"):
         return text if text in choices else bare
+    if kind in ("dict", "list"):
+        try:
+            return json.loads(bare.removeprefix("\ufeff"))
+        except (ValueError, RecursionError) as error:
+            example = '{"a": 1}' if kind == "dict" else '["a", 1]'
+            raise InvalidInput(f"the value is not valid JSON ({error}); write it like '{example}'") from None
     if kind == "bool":
         if bare.lower() not in _BOOLEANS:
             raise InvalidInput(f"{text!r} is neither true nor false")

@@ -4,7 +4,7 @@
 function fieldFor(one) {
   const choices = one.choices.length ? one.choices : one.type === "bool" ? ["true", "false"] : null;
   if (choices) return make("select", { id: "editor-value" }, ...choices.map((each) => make("option", { value: each }, each)));
-  if (one.type !== "str") return make("input", { id: "editor-value", required: "" });
+  if (!["str", "dict", "list"].includes(one.type)) return make("input", { id: "editor-value", required: "" });
   // A single-line input would drop line breaks.
   const field = make("textarea", { id: "editor-value", rows: 3, spellcheck: "false" });
   field.addEventListener("input", () => grow(field));
@@ -21,7 +21,7 @@ function openEditor(name) {
   const one = state.variables.find((each) => each.name === name);
   if (!one) return;
   const field = fieldFor(one), before = plain(one.value);
-  field.value = before;
+  field.value = typeof one.value === "object" ? JSON.stringify(one.value, null, 2) : before;
   // A textarea normalizes line endings: detect edits against the normalized value and restore the endings on save.
   const shown = field.value, ends = /\r\n/.test(before) && !/(?<!\r)\n/.test(before) ? "\r\n" : "\n";
   $("editor-field").replaceChildren(field);
@@ -34,7 +34,7 @@ function openEditor(name) {
     if (field.value === shown) $("editor").close();
     else void write(name, field.value.replaceAll("\n", ends), before);
   };
-  set($("editor"), "class", one.type === "str" ? "roomy" : null);
+  set($("editor"), "class", field.matches("textarea") ? "roomy" : null);
   $("editor").showModal();
   if (field.matches("textarea")) {
     grow(field);

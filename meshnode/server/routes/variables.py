@@ -1,6 +1,7 @@
 """Variables over HTTP: `GET /variables` lists them, `GET /variables/NAME` reads, `POST /variables/NAME` writes.
 
-Values arrive as strings and are parsed into the variable's type before they are written.
+Values arrive as strings and are parsed into the variable's type before they are written. A dict or list may also
+arrive as itself.
 """
 
 from __future__ import annotations
@@ -27,14 +28,15 @@ from meshnode.state.variables import catch_up
 
 MAX_BODY_BYTES = 1024 * 1024  # fits two maximum-length strings, fully escaped
 BEAT_S = 5.0
+_Given = str | dict[str, Any] | list[Any]
 
 
 class VariableWriteBody(msgspec.Struct, forbid_unknown_fields=True):
     """Body of POST /variables/NAME. `kind` and the bounds apply only to `register`."""
 
     op: Literal["set", "cas", "register", "unregister"]
-    value: str = ""
-    expected: str = ""
+    value: _Given = ""
+    expected: _Given = ""
     metadata: dict[str, str] = {}
     kind: str = ""
     ge: float | None = None
@@ -143,7 +145,7 @@ async def write_variable(request: Request) -> Response:
             return json_response({"name": name, "registered": False})
 
 
-def _value(node: ServedNode, name: str, text: str) -> Any:
+def _value(node: ServedNode, name: str, text: _Given) -> Any:
     """Parse a value by the variable's type in the local copy, which must be up to date."""
     node.variables.peek(name)  # raises if the variable is unknown
     known = node.variables.state.machine.variables.get(name)
@@ -151,9 +153,9 @@ def _value(node: ServedNode, name: str, text: str) -> Any:
     return _read(name, text, declaration.kind, list(declaration.choices or ()))
 
 
-def _read(name: str, text: str, kind: str, choices: list[str]) -> Any:
+def _read(name: str, text: _Given, kind: str, choices: list[str]) -> Any:
     try:
-        return parse_typed(text, kind, choices)
+        return parse_typed(text, kind, choices) if isinstance(text, str) else text
     except InvalidInput as error:
         raise InvalidInput(f"variable {name!r}: {error}") from None
 

@@ -27,6 +27,7 @@ import structlog
 
 from channels.rng import chance
 from consensus.errors import ConsensusError
+from consensus.machines import formats
 from consensus.machines.composite import Change, Command, Machine, Result, encode_advance
 from consensus.machines.values import RefusedByRule, Value
 from consensus.machines.variables import Change as VariableChange
@@ -46,6 +47,7 @@ from meshnode.state.backends.log_protocol import (
     LogPosition,
     mark_after,
 )
+from meshnode.state.backends.memory import MemoryLog
 from meshnode.state.replication.commands import MachineCommandCodec
 from meshnode.state.replication.listeners import ChangeListeners, Listener
 from meshnode.state.replication.messages import Outcome, Proposed
@@ -86,6 +88,8 @@ class LogState:
         self.spans: SpanRecorder | None = None
         self.freshness = Freshness(self.follow, lambda: None if self.trouble is None else str(self.trouble))
         self._log = backend
+        if isinstance(backend, MemoryLog):  # an earlier release that shares any other log would drop newer state
+            self.machine.format = formats.NEWEST
         self._at = LogPosition(0, "")
         self._past: deque[LogPosition] = deque(maxlen=POSITION_HISTORY)
         self._bytes = self._snapshot_bytes = 0
@@ -140,6 +144,8 @@ class LogState:
 
     def check(self, command: Command) -> None:
         """Raise InvalidInput if the current state would reject the command."""
+        if formats.needed_by(command) > self.machine.format:
+            raise InvalidInput(f"{self.name} cannot store a dict or list variable; store its JSON in a str variable")
         try:
             self.machine.check(command)
         except RefusedByRule as error:

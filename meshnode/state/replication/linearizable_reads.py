@@ -238,7 +238,7 @@ class ReadBarriers:
             if deadline > now:
                 is_waiting = True
                 continue
-            slow = "no leader confirmed the read in time; retry, or read with consistency='stale'"
+            slow = "no leader confirmed the latest state in time; retry (a read can use consistency='stale')"
             future.set_exception(NoLeader(self.outage() or slow))
         self._sweeping = loop.call_later(SWEEP_S, self._sweep) if is_waiting else None
 

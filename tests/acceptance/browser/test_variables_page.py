@@ -1,4 +1,4 @@
-"""Browser tests of viewing and editing Redis-backed variables on the dashboard."""
+"""Browser tests of viewing and editing variables on the dashboard."""
 
 from __future__ import annotations
 
@@ -20,6 +20,22 @@ pytestmark = pytest.mark.xdist_group("variables page")
 AFTER_A_GAP = """take({ changes: [...state.changes, {
   name: "temperature", what: "set", value: 0.9, writer: "script", wall_ms: Date.now(), version: 900, missed: [800, 899],
 }] })"""
+
+
+def test_a_dict_is_shown_and_edited_as_json(cluster, page, complaints):  # noqa: F811
+    from playwright.sync_api import expect
+
+    node = cluster.start("node-1", arguments=("--page-edits",))
+    assert cluster.meshnode("vars", "register", "routes", "dict", '{"b": 1.0, "2": "<i>"}').returncode == 0
+    open_dashboard(page, node)
+    expect(value_of(page, "routes")).to_have_text('{"2":"<i>","b":1}')
+    page.get_by_role("button", name="Edit routes").click()
+    page.fill("#editor-value", '{\n"b": [true]\n}')
+    page.fill("#editor-token", cluster.meshnode("page", "--token").stdout.split()[-1])
+    page.get_by_role("button", name="Set for all nodes").click()
+    expect(value_of(page, "routes")).to_have_text('{"b":[true]}', timeout=PATIENCE_MS)
+    assert cluster.meshnode("vars", "get", "routes").stdout == '{"b": [true]}\n'
+    assert complaints == []
 
 
 def test_variables_in_redis_are_shown_followed_and_edited(
