@@ -108,7 +108,7 @@ class DetachedRuns:
 
         "last" is the caller's own newest run, or else anybody's.
         """
-        records, user = await self._records(), current_user()
+        records, user = await self._records(may_lag=False), current_user()
         own = [one for one in records if user_in(one.spec.by) == user] if run == LAST and user else []
         for record in own or records:
             if run and run in (record.run_id, record.spec.name, LAST):
@@ -157,9 +157,13 @@ class DetachedRuns:
         await handle._wake_owner()
         return handle
 
-    async def _records(self) -> Sequence[RunRecord]:
-        with suppress(NoLeader):  # the last known state is still useful
+    async def _records(self, *, may_lag: bool = True) -> Sequence[RunRecord]:
+        try:
             await self._mesh.state.barrier("linearizable", POLL_S)
+        except NoLeader:  # the last known state is still useful
+            # A leader that is only slow would commit a cancellation of the wrong "last" run.
+            if not may_lag and self._mesh.state.freshness.level == "current":
+                await self._mesh.state.barrier("linearizable")
         if not (freshness := self._mesh.state.freshness).is_known:
             raise freshness.error()
         return [record for record in self._mesh.state.machine.runs if record.status != "deleted"][::-1]
