@@ -275,7 +275,7 @@ def _short_repr(value: Any) -> str:
 def _stable_repr(value: Any) -> str:
     """Like `repr`, but independent of which characters a Python version considers printable."""
     if type(value) is Json:
-        return _short_repr(value.text.decode(errors="replace"))
+        return _short_repr(value.text.decode(errors="replace")).strip("'")
     if type(value) is tuple:
         return f"({', '.join(map(_stable_repr, value))}{',' if len(value) == 1 else ''})"
     if type(value) is not str or value.isascii():

@@ -62,8 +62,7 @@ class UserHandlers:
 
     def __init__(self, fault: Callable[[BaseException], FaultError]) -> None:
         self._fault = fault
-        self._is_spent = TimeSlice().is_spent
-        self._is_reserve_spent = TimeSlice().is_spent
+        self._time_slice, self._reserve = TimeSlice(), TimeSlice()
         self._waiting: Counter[str] = Counter()  # calls by peer
         self._logged: Counter[tuple[Any, ...]] = Counter()
         self._period_ends_at = 0.0
@@ -82,12 +81,12 @@ class UserHandlers:
             context = Context(incoming.peer, incoming.deadline, incoming.context, incoming.channel, self.node)
             if incoming.channel == "coordination":
                 return self._coordinate(handler, incoming, context)
-            if is_async or self._is_spent():
+            if is_async or self._time_slice.is_spent():
                 return self._run(handler, incoming, context)
             try:
                 result = handler(unpack(incoming.body), context)
                 if type(result) in PLAIN_TYPES or not inspect.isawaitable(result):
-                    return pack(result)
+                    return pack(result, name="result")
             except BaseException as error:
                 raise self._failed(incoming, error) from error
             return self._run(handler, incoming, context, result)
@@ -106,12 +105,12 @@ class UserHandlers:
     ) -> bytes:
         """Run a handler in its turn. returned: its result, if it has been called already."""
         try:
-            if self._is_spent() and incoming.channel != "coordination":
+            if self._time_slice.is_spent() and incoming.channel != "coordination":
                 await self._wait_for_turn(incoming.peer)
             result = handler(unpack(incoming.body), context) if returned is None else returned
             if type(result) is CoroutineType or inspect.isawaitable(result):
                 result = await result
-            return pack(result)
+            return pack(result, name="result")
         except GeneratorExit:
             raise
         except BaseException as error:  # exit() in a handler must not stop the node
@@ -123,11 +122,10 @@ class UserHandlers:
 
     async def _wait_for_turn(self, peer: str) -> None:
         """Peers without a backlog share a second time slice, so that they do not wait behind another's flood."""
-        is_spent = self._is_spent if self._waiting[peer] else self._is_reserve_spent
+        time_slice = self._time_slice if self._waiting[peer] else self._reserve
         self._waiting[peer] += 1
         try:
-            while is_spent():  # noqa: ASYNC110 - yields to the loop
-                await asyncio.sleep(0)
+            await time_slice.wait()
         finally:
             self._waiting[peer] -= 1
             if not self._waiting[peer]:

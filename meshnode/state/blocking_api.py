@@ -57,6 +57,15 @@ class BlockingVariables:
         """Remove a variable and its history, if it exists."""
         self._run(self._variables.unregister(name, timeout_s=timeout_s))
 
+    def peek(self, name: str, *default: Any) -> Any:
+        """Return the local value, without waiting for this client's writes."""
+        return self.get(name, *default, consistency="stale")
+
+    def all(self) -> dict[str, Any]:
+        """Return all local values by name."""
+        self.get("", None)  # waits for the first sync, and for this client's writes
+        return self._run(call_now(self._variables.all))
+
     def describe(self) -> list[dict[str, Any]]:
         """Each variable's declaration, value and version; see `Variables.describe`."""
         self._run(self._variables.state.freshness.require_known())

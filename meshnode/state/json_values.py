@@ -36,9 +36,9 @@ def to_stored(name: str, value: Any) -> Any:
         if kind is float and math.isfinite(item):
             return int(item) if item.is_integer() and int(item) in _INTEGERS else item
         if kind is int or kind is float:
-            raise ValueError("has a number that is not finite or needs more than 64 bits; store it as a string")
+            raise ValueError("has a number that is not finite or exceeds signed 64 bits; store it as a string")
         if not isinstance(item, CONTAINERS):
-            raise ValueError(f"has a {kind.__name__}; use only dicts, lists, strings, numbers, booleans and None")
+            raise ValueError(f"has an item of type {kind.__name__}; convert it to dict, list, str, int, float or bool")
         if depth > MAX_DEPTH:
             raise ValueError(f"is nested more than {MAX_DEPTH} levels deep; flatten it")
         if not isinstance(item, dict):

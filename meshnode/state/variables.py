@@ -35,10 +35,11 @@ import structlog
 from consensus.machines.composite import Result
 from consensus.machines.values import Declaration
 from consensus.machines.variables import Compare, Compared, Register, Set, Unregister, Written
+from meshnode.core.runtime.time_slice import TimeSlice
 from meshnode.errors import AppError, ConfigError, InvalidInput, MeshError, NoLeader
 from meshnode.mesh import Consistency, State
 from meshnode.recovery import Reason
-from meshnode.state.json_values import for_reader, to_stored
+from meshnode.state.json_values import CONTAINERS, for_reader, to_stored
 from meshnode.state.variable_declarations import connected, declare
 from meshnode.state.watch import VariableChange as VariableChange  # re-exported for compatibility
 from meshnode.state.watch import Watch as Watch
@@ -77,6 +78,7 @@ class Variables:
         self._writer = writer
         self._session = session
         self.mismatch = mismatch
+        self._time_slice = TimeSlice()
 
     def _check_backend(self) -> None:
         if (problem := self.mismatch()) is not None:
@@ -153,7 +155,8 @@ class Variables:
         self, name: str, value: Any, *, metadata: Mapping[str, str] | None = None, timeout_s: float = WRITE_TIMEOUT_S
     ) -> int:
         """Change a value and return its version. Raises InvalidInput, NoLeader or OutcomeUnknown."""
-        value = to_stored(name, value)
+        if isinstance(value, CONTAINERS):
+            value = await self._stored(name, value)
         command = Set(name, value, dict(metadata) if metadata else {}, self._writer, time.time_ns() // 1_000_000)
         result = await self._write(command, timeout_s)
         assert isinstance(result, Written)
@@ -169,7 +172,7 @@ class Variables:
         timeout_s: float = WRITE_TIMEOUT_S,
     ) -> bool:
         """Compare and set: change the value only if it is `expected`. Returns whether it was changed."""
-        expected, value = to_stored(name, expected), to_stored(name, value)
+        expected, value = await self._stored(name, expected), await self._stored(name, value)
         command = Compare(name, expected, value, dict(metadata or {}), self._writer, _wall_ms())
         result = await self._write(command, timeout_s)
         assert isinstance(result, Compared)
@@ -192,6 +195,8 @@ class Variables:
         A variable registered through a session is removed when the session ends. Raises InvalidInput if the declaration
         is inconsistent or conflicts with an existing one.
         """
+        if isinstance(initial, CONTAINERS):
+            await self._time_slice.wait()
         try:
             declared = declare(name, type, initial, ge=ge, le=le, choices=choices, description=description)
         except AppError as error:
@@ -287,6 +292,12 @@ class Variables:
                     raise
                 problem = f"{variable.kind} variables are available once all nodes are upgraded"
                 raise InvalidInput(f"{problem}; see `meshnode members --releases`", reason=error.reason) from None
+
+    async def _stored(self, name: str, value: Any) -> Any:
+        """Return a value's stored form. Validating JSON takes milliseconds, so a burst of writes takes turns."""
+        if isinstance(value, CONTAINERS):
+            await self._time_slice.wait()
+        return to_stored(name, value)
 
     async def _write(self, command: Set | Compare, timeout_s: float) -> Result:
         """Propose a write, after registering the app's declaration if the variable does not exist."""

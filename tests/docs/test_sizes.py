@@ -16,6 +16,7 @@ meshnode.detached.inputs MAX_INPUT_BYTES MAX_ITEM_BYTES
 consensus.machines.runs MAX_UNFINISHED MAX_UNFINISHED_MEMBERS
 meshnode.jobs.sweeps.grid MAX_MEMBERS
 consensus.machines.variables MAX_VARIABLES MAX_TOTAL_BYTES
+meshnode.state.json_values MAX_JSON_BYTES MAX_DEPTH
 consensus.machines.values MAX_NAME_LENGTH MAX_METADATA_KEYS MAX_METADATA_LENGTH
 consensus.machines.promotions MAX_STATE_BYTES MAX_VERSIONS MAX_HISTORY
 consensus.machines.api_keys MAX_KEYS

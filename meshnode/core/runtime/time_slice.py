@@ -9,7 +9,7 @@ SLICE_S = 0.01
 
 
 class TimeSlice:
-    """Before each piece of work: `while time_slice.is_spent(): await asyncio.sleep(0)`."""
+    """Call `wait` before each piece of work. A hot path checks `is_spent` first."""
 
     __slots__ = ("_ends_at", "_has_yielded")
 
@@ -27,6 +27,11 @@ class TimeSlice:
         self._ends_at, self._has_yielded = now + SLICE_S, False
         asyncio.get_running_loop().call_soon(self._yielded)
         return False
+
+    async def wait(self) -> None:
+        """Yield to the loop until there is time left."""
+        while self.is_spent():  # noqa: ASYNC110 - each iteration of the loop starts a new slice
+            await asyncio.sleep(0)
 
     def _yielded(self) -> None:
         self._has_yielded = True

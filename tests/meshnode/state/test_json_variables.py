@@ -1,5 +1,6 @@
 """Dict and list variables."""
 
+import asyncio
 import json
 import math
 from functools import reduce
@@ -63,6 +64,22 @@ async def test_only_json_within_the_limits_is_accepted(variables):
         with pytest.raises(meshnode.InvalidInput, match="other"):
             await variables.register("other", list, value)
     assert variables.all() == {"items": largest}
+
+
+async def test_a_burst_of_writes_lets_the_loop_run_and_keeps_its_order(variables, monkeypatch):
+    monkeypatch.setattr("meshnode.core.runtime.time_slice.SLICE_S", 0)
+    await variables.register("items", list, [])
+    writes = [asyncio.ensure_future(variables.set("items", [item])) for item in [*range(10), object()]]
+    await asyncio.sleep(0)
+    assert not writes[-1].done()
+    await asyncio.gather(*writes, return_exceptions=True)
+    assert [one.value for one in await variables.history("items")] == [[], *([item] for item in range(10))]
+
+
+def test_blocking_code_reads_them_in_every_way():
+    with meshnode.variables_at("memory:") as variables:
+        variables.register("items", list, [1])
+        assert (variables.peek("items"), variables.peek("other", 2), variables.all()) == ([1], 2, {"items": [1]})
 
 
 @pytest.mark.parametrize("text", ["", "{'a': 1}", "[1,]", "[" * 1_000_000], ids=len)
