@@ -6,6 +6,7 @@ import asyncio
 import sys
 import threading
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from importlib import import_module
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Literal, Unpack, overload
@@ -20,7 +21,7 @@ from meshnode.core.runtime.event_loop import new_loop
 from meshnode.core.runtime.loop_thread import LoopThread, call_now
 from meshnode.core.runtime.streams import BlockingStream
 from meshnode.detached.blocking_api import BlockingDetachedRuns
-from meshnode.errors import AppError, ConfigError, InvalidInput
+from meshnode.errors import AppError, ConfigError, InvalidInput, MeshTimeout, Unreachable
 from meshnode.evaluation.dataset import Examples
 from meshnode.evaluation.options import EvaluateOptions
 from meshnode.evaluation.promoted_state import promotion_for_run
@@ -46,6 +47,7 @@ from meshnode.runs import StoredRun
 from meshnode.server.loopback_gateway import loopback_gateway
 from meshnode.server.mesh_runs import MeshRuns
 from meshnode.state.blocking_api import BlockingSession, BlockingVariables
+from meshnode.state.replication.messages import LocateLeader
 from meshnode.storage.remote import RemoteRuns
 from meshnode.storage.runs import LAST, Run
 from meshnode.workers.deploy.version_check import warn_of_version_mismatch
@@ -66,6 +68,8 @@ if TYPE_CHECKING:
     from meshnode.programs.app import App
 
 log = structlog.get_logger("meshnode")
+
+LEADER_TIMEOUT_S = 5.0
 
 
 class BlockingMesh:
@@ -106,9 +110,18 @@ class BlockingMesh:
         return BlockingStream(self._run, self._run(call_now(self._node.watch)))
 
     def status(self) -> dict[str, Any]:
-        """Return the leader, the voters and this client's channels; see `Node.status`."""
-        self._run(self._node.mesh.state.freshness.wait())  # a client learns of Raft only once it follows the state
-        return self._run(call_now(self._node.status))
+        """Return the leader, the voters and this client's channels; see `Node.status`.
+
+        A client has no log, so `term` and `commit_index` are the leader's, or None if it does not respond.
+        """
+        mesh = self._node.mesh
+        self._run(mesh.state.freshness.wait())  # a client learns of Raft only once it follows the state
+        status = self._run(call_now(self._node.status)) | {"term": None, "commit_index": None}
+        if status["leader"] is not None:
+            with suppress(Unreachable, MeshTimeout):
+                view = self._run(mesh.request(status["leader"], LocateLeader(), timeout_s=LEADER_TIMEOUT_S))
+                status.update(term=view.term, commit_index=view.commit_index)
+        return status
 
     @property
     def events(self) -> BlockingEvents:

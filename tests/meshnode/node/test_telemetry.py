@@ -96,12 +96,14 @@ async def test_blocking_code_has_telemetry_and_coordination_calls(nodes):
     app.on_query("name")(lambda _, context: context.node.name)
     nodes.gossip_profile = "lan"
     server = await nodes.start("server", app=app)
+    term = server.status()["term"]
 
     def script():
         with meshnode.connect(server.ready["gossip"]) as mesh, mesh.telemetry.subscribe("load") as samples:
             mesh.telemetry.publish("load", 0.5)
             assert (next(samples).value, samples.dropped) == (0.5, 0)
             assert mesh.call("server", "channel", channel="coordination") == "coordination"
+            assert mesh.status()["term"] == term
             assert mesh.events.query("name", timeout_s=TURNS_S) == {server.node_id: "server"}
 
     await asyncio.to_thread(script)
