@@ -139,7 +139,7 @@ class JoinError(MeshError):
 
 
 class Unreachable(MeshError):
-    """The peer is unknown here, or its link is down: nothing was delivered, another peer may be tried."""
+    """The peer is unknown here, or its link is down. A call that was in flight when the link broke may have run."""
 
     code = "unreachable"
     category = Category.UNREACHED

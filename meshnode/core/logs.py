@@ -142,6 +142,12 @@ def _as_text(logger: Any, method: str, event: MutableMapping[str, Any]) -> Mutab
     return event
 
 
+def _as_key_values(logger: Any, method: str, event: MutableMapping[str, Any]) -> str:
+    """Render a record on one line, followed by its traceback. That is indented, so it cannot forge other records."""
+    traceback = [f"  {visible(line)}" for line in str(event.pop("exception", "")).splitlines()]
+    return "\n".join([structlog.processors.KeyValueRenderer(key_order=["event"])(logger, method, event), *traceback])
+
+
 def log_as_a_library() -> None:
     """Route meshnode's events to `logging`, unless structlog is already configured.
 
@@ -156,7 +162,7 @@ def log_as_a_library() -> None:
         structlog.contextvars.merge_contextvars,
         add_log_context,
         Redacted(),
-        structlog.processors.KeyValueRenderer(key_order=["event"]),
+        _as_key_values,
     ]
     to_logging = structlog.stdlib.LoggerFactory()
 

@@ -14,7 +14,7 @@ from meshnode.cluster.membership.live_slots import LiveSlots
 from meshnode.core.live.service import COMMANDS, LiveValues, NodeWatch
 from meshnode.core.serialization import pack, unpack
 from meshnode.core.task_context import encode_tool_depth, tool_depth
-from meshnode.errors import InvalidInput, MeshError, Unreachable
+from meshnode.errors import InvalidInput, MeshError, RemoteError, Unreachable
 from meshnode.mesh import ChannelName, E, Event, Member, MemberChange, R, Request, Responder, State
 from meshnode.node.admission import TASK
 from meshnode.node.dispatch import Dispatch
@@ -123,6 +123,8 @@ class NodeMesh:
             return unpack(await self._dispatch.user_handlers.coordination.call(node_id, body, timeout_s, send))
         except MeshError as error:
             await asyncio.sleep(0)  # a caller that retries a rejected call immediately must not block the loop
+            if isinstance(error, RemoteError):
+                error.add_note(f"handler {method!r} raised {error.code}; the log of {peer} has the traceback")
             if node_id is not None and isinstance(error, Unreachable):
                 directory.raise_if_gone(node_id)
             raise

@@ -15,7 +15,7 @@ from meshnode.cli.connection.mesh_connection import MeshConnection
 from meshnode.cli.node.leaving import force_option, retire
 from meshnode.core.host.node_registry import LocalNode, process_start, running
 from meshnode.core.text.parse_values import json_or_text
-from meshnode.errors import InvalidInput, MeshError, MeshTimeout
+from meshnode.errors import InvalidInput, MeshError, MeshTimeout, RemoteError
 
 _RETIRE_ADVICE = "a voter can retire only while the mesh has a leader and another node with a data directory"
 
@@ -54,7 +54,12 @@ def call(
     if channel == "coordination":  # earlier releases reject the field
         body["channel"] = channel
     # Without --timeout the node's timeout applies; this one only guards against a hung node.
-    response = post(target, "/call", body, timeout_s=(timeout_s or 600.0) + 5.0)
+    try:
+        response = post(target, "/call", body, timeout_s=(timeout_s or 600.0) + 5.0)
+    except RemoteError as error:
+        if not error.code[:1].isupper():  # not the name of an exception
+            raise
+        raise RemoteError(f"{error.code}: {error}; see the log of {host or 'the node'}", code=error.code) from None
     print_json(response["result"])
 
 

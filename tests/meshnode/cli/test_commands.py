@@ -139,7 +139,7 @@ async def test_an_error_of_the_peer_is_one_line_and_exit_1(meshnode: CommandLine
 
     node.answer = fail
     outcome = await meshnode.run("call", "echo", "--json")
-    assert (outcome.code, outcome.out, outcome.error) == (1, "", "no such row")
+    assert (outcome.code, outcome.out, outcome.error) == (1, "", "KeyError: no such row; see the log of the node")
 
 
 @pytest.mark.parametrize(
