@@ -96,7 +96,7 @@ async def test_blocking_code_has_telemetry_and_coordination_calls(nodes):
     app.on_query("name")(lambda _, context: context.node.name)
     nodes.gossip_profile = "lan"
     server = await nodes.start("server", app=app)
-    term = server.status()["term"]
+    term = (await nodes.elected()).status()["term"]
 
     def script():
         with meshnode.connect(server.ready["gossip"]) as mesh, mesh.telemetry.subscribe("load") as samples:
