@@ -78,7 +78,7 @@ class Heartbeats:
 
     def send(self, path: Path) -> None:
         """Send a heartbeat, if the peer understands them."""
-        if path.credit == math.inf or self._send(path, _HEARTBEAT.pack(_MARKER, path.consumed)):
+        if path.credit == math.inf or self._send(path, _HEARTBEAT.pack(_MARKER, min(path.consumed, self._window))):
             path.consumed = 0
 
     def _tick(self) -> None:
