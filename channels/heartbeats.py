@@ -25,8 +25,8 @@ _HEARTBEAT, _MARKER = struct.Struct("<BI"), 0xC1
 HEARTBEAT_BYTES = _HEARTBEAT.size
 #: A packet costs this much credit beyond its first frame. Chunks have a window of their own.
 PACKET_COST = 512
-#: Credit is returned as soon as this much has accumulated.
-RETURN_BYTES = MIB // 2
+#: Credit is returned in this many steps per queue. Larger steps make a flooding sender bursty, which delays its loop.
+RETURN_STEPS = 8
 #: Credit for packets in transit. Linux buffers as much for a connection, so this does not slow a long link.
 TRANSIT_BYTES = 4 * MIB
 #: Counted in this node's own intervals, so that a stalled process does not blame its peers.
@@ -54,7 +54,9 @@ class Heartbeats:
         send: Callable[[Path, bytes], bool],
         fail: Callable[[Path, str], None],
     ) -> None:
-        self._window = spec.wire_packets * spec.packet_bytes + TRANSIT_BYTES
+        queue_bytes = spec.wire_packets * spec.packet_bytes
+        self.return_bytes = min(queue_bytes, TRANSIT_BYTES) // RETURN_STEPS
+        self._window = queue_bytes + TRANSIT_BYTES
         self._interval_s = interval_s
         self._paths = paths
         self._send = send

@@ -30,7 +30,7 @@ from zmq.backend import Socket
 
 from channels.envelope import VERSION
 from channels.errors import AddressInUse, ChannelError
-from channels.heartbeats import HEARTBEAT_BYTES, PACKET_COST, RETURN_BYTES, Heartbeats, credit_in
+from channels.heartbeats import HEARTBEAT_BYTES, PACKET_COST, Heartbeats, credit_in
 from channels.security import Security, ZapHandler
 from channels.socket import LoopSocket, receive
 from channels.spec import ChannelSpec, Limits, Timing
@@ -346,7 +346,7 @@ class ZmqWire:
             self._heartbeats.received(path, credit)
             return
         path.consumed += size + PACKET_COST
-        if path.consumed >= RETURN_BYTES:
+        if path.consumed >= self._heartbeats.return_bytes:
             self._heartbeats.send(path)
         self._on_packet(path, message, body)
 
