@@ -15,8 +15,8 @@ from meshnode.core.logs import is_new_warning
 from meshnode.core.runtime.lifetime import Lifetime
 from meshnode.core.runtime.loop_thread import Runner, call_now
 from meshnode.core.runtime.streams import BlockingStream, Stream
-from meshnode.core.runtime.time_slice import TimeSlice
 from meshnode.core.serialization import pack, unpack
+from meshnode.core.time_slice import TimeSlice
 from meshnode.errors import MeshError, TooLarge
 from meshnode.node.live_topics import MAX_VALUE_BYTES, check_topic
 from meshnode.node.member_directory import MemberDirectory

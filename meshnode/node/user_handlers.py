@@ -17,9 +17,9 @@ import msgspec
 import structlog
 
 from channels.transport import ChannelName, FaultError, Incoming, Reply
-from meshnode.core.runtime.time_slice import TimeSlice
 from meshnode.core.serialization import pack, unpack
 from meshnode.core.task_context import call_at_depth, decode_tool_depth
+from meshnode.core.time_slice import TimeSlice
 from meshnode.core.tracebacks import one_line, user_traceback
 from meshnode.errors import MeshError
 

@@ -186,7 +186,8 @@ def declare(
     """Build a declaration. Raises AppError if it is inconsistent or its initial value is invalid."""
     if kind not in _KINDS:
         raise AppError(
-            f"variable {name!r}: the type must be float, int, bool, str, dict, list, 'choice' or 'module', not {kind!r}"
+            f"variable {name!r}: the type must be one of float, int, bool, str, dict, list, 'choice', 'module', "
+            f"not {kind!r}"
         )
     known = _KINDS[kind]
     if (ge is not None or le is not None) and known not in ("float", "int"):

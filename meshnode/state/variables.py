@@ -35,7 +35,7 @@ import structlog
 from consensus.machines.composite import Result
 from consensus.machines.values import Declaration
 from consensus.machines.variables import Compare, Compared, Register, Set, Unregister, Written
-from meshnode.core.runtime.time_slice import TimeSlice
+from meshnode.core.time_slice import TimeSlice
 from meshnode.errors import AppError, ConfigError, InvalidInput, MeshError, NoLeader
 from meshnode.mesh import Consistency, State
 from meshnode.recovery import Reason

@@ -141,7 +141,7 @@ def test_a_variable_checks_type_bounds_and_choices() -> None:
         (str, "x", {"ge": 1}, "apply only to numbers"),
         ("choice", "x", {}, "a choice requires choices"),
         ("module", "x", {"choices": ["x"]}, "a dict of name to builder"),
-        (list, [], {}, "the type must be one of"),
+        (set, set(), {}, "the type must be one of"),
     ],
 )
 def test_a_variable_that_contradicts_itself_is_refused(kind: Any, initial: Any, options: Any, message: str) -> None:

@@ -67,7 +67,7 @@ async def test_only_json_within_the_limits_is_accepted(variables):
 
 
 async def test_a_burst_of_writes_lets_the_loop_run_and_keeps_its_order(variables, monkeypatch):
-    monkeypatch.setattr("meshnode.core.runtime.time_slice.SLICE_S", 0)
+    monkeypatch.setattr("meshnode.core.time_slice.SLICE_S", 0)
     await variables.register("items", list, [])
     writes = [asyncio.ensure_future(variables.set("items", [item])) for item in [*range(10), object()]]
     await asyncio.sleep(0)
