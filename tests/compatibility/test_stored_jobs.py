@@ -79,7 +79,7 @@ def test_saved_keys_are_read(release, tmp_path, monkeypatch):
     assert load_saved_mesh().variables == SAVED_KEYS
 
 
-def test_a_store_with_chunks_refuses_the_release_until_it_is_unpacked(release, store, url):
+def test_a_store_with_chunks_refuses_a_release_without_them_until_it_is_unpacked(release, store, url):
     command, pipe = [sys.executable, "-c", EARLIER_NODE, url], subprocess.PIPE
     with subprocess.Popen(command, cwd=code_of(release), stdin=pipe, stdout=pipe, text=True) as earlier:
 
@@ -92,6 +92,6 @@ def test_a_store_with_chunks_refuses_the_release_until_it_is_unpacked(release, s
         put(store, "r", DATA, may_chunk=False)
         assert outcomes() == ["None", str(len(DATA))]
         put(store, "r", DATA)
-        assert outcomes() == ["refused", "refused"]
+        assert outcomes() == (["refused", "refused"] if release == "131c1e1" else ["None", str(len(DATA))])
         assert CliRunner().invoke(unpack, ["--runs", url], catch_exceptions=False).exit_code == 0
         assert outcomes() == ["None", str(len(DATA))]
