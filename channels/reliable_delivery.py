@@ -117,7 +117,7 @@ class ReliableDelivery:
         order.retry_at += size / SLOWEST_BYTES_PER_S
         if peer.path is not None:
             unacked.sent = True
-            if order.ack_late:
+            if order.ack_late or order.ack_due:  # so that a response never overtakes its request's acknowledgment
                 self._acknowledge(peer, order)
             self._push(peer, Reliable(sequence, next(iter(order.waiting)), message), size)
 
