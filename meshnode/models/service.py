@@ -320,6 +320,8 @@ class Models:
         """
         if self._config.discover_models:
             await self._discovery.poll(forget=try_again)
+        if try_again and (self._endpoints or self._limited):
+            await self.limits.catch_up()  # a lagging copy may still have a limit that must be committed again
         wanted = settings_of(self._config, self._discovery.complete)
         opened = {name: found for name in self._opened_at.keys() - wanted if (found := vendor_settings(name, wanted))}
         wanted |= opened
