@@ -26,7 +26,7 @@ from meshnode.core.runtime.lifetime import Lifetime
 from meshnode.core.runtime.streams import Stream
 from meshnode.core.text.redaction import register_secret
 from meshnode.core.tracing import SpanRecorder
-from meshnode.errors import Closed, ConfigError, JoinError, MeshError
+from meshnode.errors import Closed, ConfigError, MeshError
 from meshnode.mesh import Member, MemberChange
 from meshnode.node.admission import Admission
 from meshnode.node.core_assembly import CoreAssembly
@@ -181,9 +181,10 @@ class CoreNode:
         return remaining
 
     async def drain(self) -> None:
-        """Reject new work, finish running work within `drain_timeout_s`, and go offline; `stop` then frees everything.
+        """Reject new work, finish running work within `drain_timeout_s`, and go offline.
 
-        A steady host with a data directory keeps its vote, because it is expected back.
+        The node then stops; `stop` waits for that. A steady host with a data directory keeps its vote, because it is
+        expected back.
         """
         self._serving = False
         self._leaving = True
@@ -196,6 +197,8 @@ class CoreNode:
     def _mark_left(self) -> None:
         self._left.set()
         self._lifetime.close()
+        if self._joined:  # or its calls and writes would go on waiting, and a rejected node would acknowledge writes
+            self._begin_stop()
 
     async def wait_left(self) -> None:
         """Wait until the node has left. Raises its fatal error, if any."""
@@ -204,15 +207,13 @@ class CoreNode:
             raise self._failure
 
     def fail(self, error: Exception) -> None:
-        """Stop serving after a fatal error, and wake `wait_left`."""
+        """Stop after a fatal error, and wake `wait_left`."""
         self._serving = False
         if self._failure is None:
             # Log now, because shutdown may be slow or cut short.
             log.error("fatal error", error=str(error), exc_info=None if isinstance(error, MeshError) else error)
             self._failure = error
         self._mark_left()
-        if isinstance(error, JoinError) and self._joined:  # a rejected node must not acknowledge another write
-            self._begin_stop()
 
     async def stop(self) -> None:
         """Drain and close all components. Idempotent and shielded from cancellation."""

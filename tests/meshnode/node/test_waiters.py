@@ -38,8 +38,6 @@ WAITERS = STREAMS | {
     "chat": lambda node: node.models.chat("silent", "Why?"),
     "embed": lambda node: node.models.embed("silent", "Why?"),
     "model stream": lambda node: node.models.stream("silent", "Why?"),
-}
-UNTIL_STOPPED = {  # a node that has only left or failed still has its sockets
     "mesh watch": lambda node: node.mesh.watch(),
     "call": lambda node: node.call("peer", "hang", **LONG),
     "own call": lambda node: node.call("node", "hang", **LONG),
@@ -54,6 +52,7 @@ WITHOUT_LEADER = {
 }
 ENDINGS = {
     "stop": lambda node: node.stop(),
+    "drain": lambda node: node.drain(),
     "leave": lambda node: node.leave(),
     "fail": lambda node: node.fail(meshnode.MeshError("the disk is gone")) or asyncio.sleep(0),
 }
@@ -119,15 +118,17 @@ async def test_every_waiter_ends_with_its_node(nodes, ending):
         await nodes.start("peer", app=app)
         node = await nodes.start("node", app=app, model_urls=urls)
         await node.variables.register("n", int, 0)
-        await assert_all_end(WAITERS | (UNTIL_STOPPED if ending == "stop" else {}), node, ENDINGS[ending])
+        await assert_all_end(WAITERS, node, ENDINGS[ending])
 
 
-async def test_a_core_node_stops_waiting_for_a_leader(nodes):
+@pytest.mark.sweep
+@pytest.mark.parametrize("ending", ENDINGS)
+async def test_a_core_node_stops_waiting_for_a_leader(nodes, ending):
     seeds = [(await nodes.start("leader")).ready["gossip"]]
     async with meshnode.CoreNode(meshnode.Config(port=0, role="client", seeds=seeds, leave_timeout_s=0.1)) as node:
         await node.variables.register("n", int, 0)
         await nodes.crash("leader")
-        await assert_all_end(STREAMS | WITHOUT_LEADER, node, ENDINGS["stop"])
+        await assert_all_end(STREAMS | WITHOUT_LEADER, node, ENDINGS[ending])
 
 
 async def test_closing_a_stream_wakes_its_readers(nodes):
