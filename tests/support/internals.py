@@ -24,3 +24,8 @@ def node_behind(mesh: BlockingMesh) -> Node:
 def run_on(mesh: BlockingMesh, work: Coroutine[Any, Any, Any]) -> Any:
     """Run a coroutine on the event loop of a blocking client's node."""
     return mesh._run(work)
+
+
+def http_target(cluster, name):
+    """Return the address and token of a `Cluster`'s node. Raises Unreachable while it is killed."""
+    return cluster._node(name)

@@ -1,0 +1,209 @@
+"""The rules that every kind of run follows. They are judged by the vendor's bill, and by the script run alone."""
+
+import json
+import math
+import re
+import time
+from collections import defaultdict
+from dataclasses import dataclass
+
+from meshnode.errors import MeshError
+from tests.acceptance.runs.world import SWEEP_TOPICS, outcome_alone
+
+ACTIVE = ("queued", "running")
+CANCEL_S = 8.0  # a cancel gives the rows in flight 5 s
+DURABLE_S = 3.0  # a response this old has been stored, even on a busy machine
+STUCK_S = 90.0
+CONVERGE_S = 45.0
+KILLS = ("kill", "kill all")
+ROUNDING_CENTS = 0.01
+
+
+@dataclass
+class Report:
+    """What one node says. outcomes: those of finished members, by id. spend: (reported, unconfirmed) cents."""
+
+    statuses: dict
+    outcomes: dict
+    spend: dict
+    writes: set
+    app_versions: set
+    log: str
+
+
+def settle(world):
+    """Wait until no run is active, and return the statuses. It gives up only when nothing progresses."""
+    progress, deadline = None, 0.0
+    while True:
+        statuses = world.statuses(world.cluster.names[0])
+        members = [one for of_run in (statuses or {}).values() for one in of_run]
+        active = [(one["run"], one["done"]) for one in members if one["status"] in ACTIVE or one["is_stopping"]]
+        if progress != (progress := (active, len(world.vendor.bill))):
+            deadline = time.monotonic() + STUCK_S
+        if (statuses is not None and not active) or time.monotonic() > deadline:
+            return statuses or {}
+        time.sleep(1)
+
+
+def check(world):
+    """Return the violations as (rule, evidence), once all runs have ended. Nodes get some time to converge."""
+    settle(world)
+    deadline = time.monotonic() + CONVERGE_S
+    while (found := violations(world, collect(world))) and time.monotonic() < deadline:
+        time.sleep(3)
+    return found
+
+
+def collect(world):
+    """Return each node's report, by name."""
+    return {node: _report(world, node) for node in world.cluster.names}
+
+
+def violations(world, reports):
+    """Apply all rules to the nodes' reports."""
+    found = [*_of_mesh(world, reports)]
+    for run in world.runs:
+        broken = (*_of_status(run, reports), *_of_bill(world, run), *_of_spend(world, run, reports))
+        found += [(rule, f"{run.name}: {evidence}") for rule, evidence in broken]
+    return found
+
+
+def needless_stops(world, run, members):
+    """Yield a violation for each member that has failed, or is paused without a cause."""
+    billed = sum(one.cents for one in charges_of(world, run))
+    faults = [one for one in world.faults if one.run is None]
+    # A killed or frozen node keeps the part of a budget that it had leased.
+    is_spent = run.budgets and billed >= run.budgets[-1][1] * (0.5 if faults else 0.9) - 2
+    has_cause = is_spent or "pause" in run.tried or len(faults) >= 3  # three interruptions pause a job
+    for one in members:
+        if one["status"] == "failed" or (one["status"] == "paused" and not has_cause):
+            yield f"needlessly {one['status']}", f"{run.name}, after {billed} cents of {run.budgets}: {one['reason']}"
+
+
+def charges_of(world, run):
+    """Return a run's part of the bill. A reuse begins after the first run with its prompts has ended."""
+    starts = [one.submitted_at for one in world.runs if one.payer == run.payer and one.submitted_at > run.submitted_at]
+    until = min(starts, default=math.inf)
+    return [one for one in world.vendor.bill if one.payer == run.payer and run.submitted_at <= one.at < until]
+
+
+def _faults_of(world, run):
+    """Return the faults that happened while a run was spending."""
+    last_at = max((one.at for one in charges_of(world, run)), default=math.inf) + DURABLE_S
+    return [one for one in world.faults if one.run in (None, run) and one.at < last_at and run.submitted_at < one.until]
+
+
+def _report(world, node):
+    cluster, statuses = world.cluster, world.statuses(node) or {}
+    finished = (one for members in statuses.values() for one in members if one["status"] == "done")
+    spend = defaultdict(lambda: (0.0, 0.0))
+    for row in cluster.get(node, "/models/spent?by=run"):
+        reported, unconfirmed = spend[run_id := row["run"].partition(".")[0]]
+        spend[run_id] = reported + 100 * row["usd"], unconfirmed + 100 * row.get("unconfirmed_usd", 0)
+    return Report(
+        statuses=statuses,
+        outcomes={one["run"]: _outcome(world, node, one) for one in finished},
+        spend=spend,
+        writes={(one["version"], one["value"]) for one in cluster.get(node, "/variables/x/history")},
+        app_versions={one["version"] for one in cluster.get(node, "/app")},
+        log=cluster.logs(node),
+    )
+
+
+def _outcome(world, node, status):
+    try:
+        if status["kind"] == "job":
+            return json.loads(world.read(node, f"/jobs/{status['run']}/files/result.json"))
+        lines = list(map(json.loads, world.read(node, f"/detached-runs/{status['run']}/result").splitlines()))
+    except MeshError as error:
+        return str(error)
+    if (result := lines[-1].get("result")) is None:
+        return lines[-1]
+    answers = [one["row"].get("error") or one["row"]["prediction"]["answer"] for one in lines if "row" in one]
+    score = result["score"] if "score" in result else 100 * result["scores"][0]
+    return {"score": score, "answers": answers} if answers else {"score": score}
+
+
+def _of_mesh(world, reports):
+    for node, report in reports.items():
+        if lost := set(world.writes) - report.writes:
+            yield "lost write", f"{node}: {sorted(lost)}"
+        if world.pushes and world.pushes[-1] and report.app_versions != {world.pushes[-1]}:
+            yield "lost push", f"{node}: {report.app_versions} instead of {world.pushes[-1]}"
+        if crash := re.search(r".*(Traceback|\"exception\"|Assertion failed).*", report.log):
+            yield "traceback", report.log[crash.start() :][:2000]
+
+
+def _of_status(run, reports):
+    views = {tuple((one["run"], one["status"]) for one in each.statuses.get(run, [])) for each in reports.values()}
+    if len(views) > 1:
+        yield "nodes disagree", views
+    members = next(iter(reports.values())).statuses.get(run, [])
+    topics = SWEEP_TOPICS if run.workload.kind == "sweep" else ["0"]
+    if "delete" in run.acknowledged and members:
+        yield "not deleted", views
+    if "submit" in run.acknowledged and "delete" not in run.tried and len(members) != len(topics):
+        yield "lost run", views
+    may_be_cancelled = "cancel" in run.tried or "submit" not in run.acknowledged
+    for member in members:
+        if member["status"] != "done" and not (member["status"] == "cancelled" and may_be_cancelled):
+            yield "does not finish", f"{member['status']}: {member['reason']}"
+        topic = topics[int(member["run"].partition(".")[2] or 1) - 1]
+        for node, report in reports.items():
+            outcome = report.outcomes.get(member["run"])
+            if outcome is not None and outcome != (expected := outcome_alone(run.workload.work, topic)):
+                yield "wrong result", f"{node} has {outcome}, not {expected}"
+
+
+def _of_bill(world, run):
+    charges, total = charges_of(world, run), 0.0
+    for charge in charges:
+        total += charge.cents
+        budget = max((cents for since, cents in run.budgets if since <= charge.at), default=math.inf)
+        if total > budget:
+            yield "over budget", f"{total} cents under a budget of {budget}"
+            break
+    if run.reuses and charges:
+        yield "reuse pays", [one.prompt for one in charges]
+    if cancelled_at := run.acknowledged.get("cancel"):
+        # A frozen node may be about to send a request that it had reserved before.
+        thaws = [one.until for one in world.faults if one.kind == "freeze" and one.at < cancelled_at + CANCEL_S]
+        if late := [one.prompt for one in charges if one.at > max([cancelled_at, *thaws]) + CANCEL_S]:
+            yield "spends after its end", late
+    # A search may repeat a prompt by itself, and an outage is probed with a finished example.
+    faults = _faults_of(world, run)
+    if run.workload.work not in ("optimization", "selection"):
+        repeated = [one.prompt for one in charges if any(_had_stored(earlier, one, faults) for earlier in charges)]
+        if len(repeated) > 2 * len(faults):
+            yield "paid again", repeated
+
+
+def _had_stored(earlier, charge, faults):
+    """Whether an earlier response to the same prompt had time to become durable."""
+    stored_at = earlier.responded_at + DURABLE_S
+    is_disturbed = any(one.at < stored_at and earlier.at < one.until + DURABLE_S for one in faults)
+    return earlier.prompt == charge.prompt and earlier.responded_at < charge.at and not is_disturbed
+
+
+def _of_spend(world, run, reports):
+    if run.id is None:
+        return
+    sums = {tuple(round(cents, 2) for cents in report.spend[run.id]) for report in reports.values()}
+    if len(sums) > 1:
+        yield "reports differ", sums
+    (reported, unconfirmed), charges = max(sums), charges_of(world, run)
+    billed = sum(one.cents for one in charges)
+    evidence = f"billed {billed}, reported {reported} and {unconfirmed} unconfirmed"
+    kills = [fault for fault in _faults_of(world, run) if fault.kind in KILLS]
+    at_risk = sum(
+        any(one.at < kill.until and kill.at < one.responded_at + DURABLE_S for kill in kills) for one in charges
+    )
+    # Only a budget makes a node write down what it is about to spend.
+    if reported + unconfirmed < billed - (0 if run.budgets else at_risk) - ROUNDING_CENTS:
+        yield "spend is hidden", evidence
+    # What a killed node had reserved is unconfirmed, even if it was not yet sent.
+    if (
+        reported > billed + ROUNDING_CENTS
+        or reported + unconfirmed > billed + at_risk + 3 * len(kills) + ROUNDING_CENTS
+    ):
+        yield "spend is inflated", evidence

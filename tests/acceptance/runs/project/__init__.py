@@ -1,0 +1,1 @@
+"""The project that the users of these tests deploy and submit."""

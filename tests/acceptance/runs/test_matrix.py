@@ -1,0 +1,133 @@
+"""Every workload meets every fault, all on one mesh. The tests share it, so each also checks the earlier runs again."""
+
+import copy
+import time
+from concurrent.futures import ThreadPoolExecutor
+from itertools import cycle
+
+import pytest
+
+from tests.acceptance.runs import checker
+from tests.acceptance.runs.vendor import Charge
+from tests.acceptance.runs.world import AMPLE_CENTS, WORKLOADS, Workload, running_world
+from tests.support.waiting import wait_until
+
+pytestmark = pytest.mark.timeout(600)
+
+RESPONSES_BEFORE_FAULT = 8
+
+
+@pytest.fixture(scope="module")
+def world():
+    with running_world() as world:
+        yield world
+
+
+def start_all(world, budget_cents):
+    """Submit every workload, and return the runs once each has stored some responses and waits for more."""
+    runs = []
+    for workload, node in zip(WORKLOADS, cycle(world.cluster.names)):
+        world.vendor.hold_after[world.next_name(workload)] = RESPONSES_BEFORE_FAULT
+        runs.append(world.submit(node, workload, budget_cents))
+    assert all(run.id for run in runs)
+    for run in runs:
+        wait_until(lambda run=run: world.vendor.is_holding(run.payer), f"requests of {run.name}")
+    time.sleep(checker.DURABLE_S)  # the checker expects only responses of this age to survive
+    return runs
+
+
+def finish(world):
+    world.vendor.hold_after.clear()
+    found = checker.check(world)
+    assert not found, "\n".join(f"{rule}: {evidence}" for rule, evidence in found)
+
+
+def statuses_of(world, runs):
+    statuses = checker.settle(world)
+    return {run.name: {one["status"] for one in statuses[run]} for run in runs}
+
+
+def test_cancel(world):
+    runs = start_all(world, AMPLE_CENTS)
+    with ThreadPoolExecutor(len(runs)) as pool:
+        assert all(
+            pool.map(lambda node, run: world.control(node, run, "cancel"), cycle(world.cluster.names[::-1]), runs)
+        )
+    time.sleep(checker.CANCEL_S)  # whatever is still alive then gets its responses, and must not go on
+    finish(world)
+    assert statuses_of(world, runs) == {run.name: {"cancelled"} for run in runs}
+
+
+def test_used_up_budget(world):
+    runs = [world.submit(node, one, 10) for one, node in zip(WORKLOADS, cycle(world.cluster.names))]
+    assert statuses_of(world, runs) == {run.name: {"paused"} for run in runs}
+    assert all(world.control(node, run, "resume", AMPLE_CENTS) for run, node in zip(runs, cycle(world.cluster.names)))
+    finish(world)
+    for run in runs:
+        if run.workload.is_script:
+            assert world.submit(world.cluster.names[0], run.workload, AMPLE_CENTS, reuses=run).id
+    finish(world)
+
+
+def test_one_node_restarts(world):
+    start_all(world, AMPLE_CENTS)
+    with world.fault("kill", leader := world.cluster.leader()):
+        world.cluster.restart(leader)
+    finish(world)
+
+
+def test_all_nodes_restart(world):
+    start_all(world, AMPLE_CENTS)
+    world.restart_all()
+    finish(world)
+
+
+def test_one_host_is_absent(world):
+    runs, (present, _, absent) = start_all(world, None), world.cluster.names
+    with world.fault("kill", absent):
+        world.cluster.kill(absent)
+    world.vendor.hold_after.clear()
+    assert statuses_of(world, runs) == {run.name: {"done"} for run in runs}
+    world.push(present)
+    world.write(present, 1)
+    assert world.pushes[-1]
+    assert world.writes
+    world.cluster.restart(absent)
+    finish(world)
+
+
+def test_the_checker_catches_planted_violations(world):
+    node, job = world.cluster.names[0], Workload("job", "requests")
+    run, deleted = world.submit(node, job, 30), world.submit(node, job)
+    finish(world)
+    reports = checker.collect(world)
+
+    def rules():
+        return {rule for rule, _ in checker.violations(world, reports)}
+
+    def rules_if(owner, **changes):
+        with pytest.MonkeyPatch.context() as patch:
+            for name, value in changes.items():
+                patch.setattr(owner, name, value)
+            return rules()
+
+    report, bill, now = reports[node], world.vendor.bill, time.monotonic()
+    first, *_ = checker.charges_of(world, run)
+    repeated = Charge(run.payer, first.prompt, 1.0, now)
+    paused = report.statuses | {run: [report.statuses[run][0] | {"status": "paused"}]}
+    assert rules_if(run, budgets=[(0.0, 23)]) == {"over budget"}
+    assert rules_if(run, acknowledged={"cancel": first.at - checker.CANCEL_S}) == {"spends after its end"}
+    assert rules_if(run, acknowledged={"delete": now}) == {"not deleted"}
+    assert rules_if(run, reuses=copy.copy(run)) == {"reuse pays"}
+    assert rules_if(world.vendor, bill=[*bill, repeated]) == {"paid again", "spend is hidden"}
+    assert rules_if(world.vendor, bill=[one for one in bill if one is not first]) == {"spend is inflated"}
+    assert rules_if(world, writes=[(10**6, 1)]) == {"lost write"}
+    assert rules_if(world, pushes=["another version"]) == {"lost push"}
+    assert rules_if(report, outcomes={run.id: {"answers": []}}) == {"wrong result"}
+    assert rules_if(report, statuses=paused) == {"nodes disagree", "does not finish"}
+    assert rules_if(report, spend=report.spend | {run.id: (0.0, 0.0)}) == {"reports differ"}
+    assert rules_if(report, log="Traceback (most recent call last):") == {"traceback"}
+    assert [rule for rule, _ in checker.needless_stops(world, deleted, paused[run])] == ["needlessly paused"]
+    assert world.post(node, f"{deleted.route}/delete", {})  # which the history does not record
+    reports = checker.collect(world)
+    assert rules() == {"lost run"}

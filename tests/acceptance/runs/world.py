@@ -1,0 +1,231 @@
+"""A cluster, its vendor and its users. It records what they did and were told, for the checker."""
+
+import base64
+import hashlib
+import json
+import math
+import os
+import subprocess
+import sys
+import tempfile
+import threading
+import time
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from datetime import UTC, datetime
+from functools import cache
+from pathlib import Path
+
+from meshnode.core.host.node_client import read_json, request
+from meshnode.errors import MeshError, NoLeader, OutcomeUnknown, Unreachable
+from meshnode.testing import Cluster
+from tests.acceptance.runs.project import script
+from tests.acceptance.runs.vendor import Vendor
+from tests.support.internals import http_target
+
+PROJECT = Path(script.__file__).parent
+SWEEP_TOPICS = ["1", "2"]
+HTTP_TIMEOUT_S = 60.0
+AMPLE_CENTS = 1000
+
+
+@dataclass(frozen=True)
+class Workload:
+    """A way to start work. kind: "job", "sweep", or a kind of detached run. work, code: the script's arguments."""
+
+    kind: str
+    work: str
+    code: str = "deployed"
+
+    def __str__(self):
+        return self.kind if self.work in (self.kind, "requests") else f"{self.kind}-{self.work}-{self.code}"
+
+    @property
+    def is_script(self):
+        return self.kind in ("job", "sweep")
+
+
+WORKLOADS = [
+    Workload("job", "requests"),
+    Workload("sweep", "requests"),
+    Workload("job", "evaluation", "shipped"),
+    *(Workload(kind, work) for work in script.OPTIONS for kind in (work, "job")),
+]
+
+
+@dataclass(eq=False)
+class Run:
+    """What a user knows of a run.
+
+    budgets: each (time, cents) that was requested. tried: actions that may have taken effect.
+    acknowledged: the time of each one that did. reuses: the finished run whose responses it starts with.
+    """
+
+    name: str
+    workload: Workload
+    budgets: list
+    reuses: "Run | None" = None
+    id: str | None = None
+    submitted_at: float = field(default_factory=time.monotonic)
+    tried: set = field(default_factory=set)
+    acknowledged: dict = field(default_factory=dict)
+
+    @property
+    def payer(self):
+        """The first word of its prompts."""
+        return self.reuses.payer if self.reuses else self.name
+
+    @property
+    def route(self):
+        return f"/{'sweeps' if self.workload.kind == 'sweep' else 'detached-runs'}/{self.id}"
+
+
+@dataclass
+class Fault:
+    """A period in which something was broken, or a run was being stopped. run: the only one that it affects."""
+
+    kind: str
+    at: float
+    until: float = math.inf
+    run: Run | None = None
+
+
+class World:
+    """pushes: the version of each push, or None if unacknowledged. writes: each acknowledged (version, value)."""
+
+    def __init__(self, cluster, vendor):
+        self.cluster, self.vendor = cluster, vendor
+        self.runs, self.faults, self.pushes, self.writes = [], [], [], []
+        self._naming = threading.Lock()
+        self.post(cluster.names[0], "/variables/x", {"op": "register", "kind": "int", "value": "0"})
+
+    def note(self, *words):
+        """Print a line of the history, with the clocks of the bill and of the nodes' logs."""
+        print(f"{time.monotonic():.1f} {datetime.now(UTC):%T}", " ".join(map(str, words))[:300], flush=True)
+
+    @contextmanager
+    def fault(self, kind, *where):
+        self.faults.append(fault := Fault(kind, time.monotonic()))
+        self.note("fault:", kind, *where)
+        yield
+        fault.until = time.monotonic()
+        self.note("healed:", kind, *where)
+
+    def read(self, node, path):
+        """Return the body of a GET. Raises the node's error."""
+        with request(http_target(self.cluster, node), "GET", path, timeout_s=HTTP_TIMEOUT_S) as response:
+            return response.read() if response.status == 200 else read_json(response)
+
+    def post(self, node, path, body, rest=b""):
+        """Return the response to a JSON line and further bytes, or None if the outcome is unknown or was a failure."""
+        try:
+            target, content = http_target(self.cluster, node), json.dumps(body).encode() + b"\n" + rest
+            with request(target, "POST", path, content, timeout_s=HTTP_TIMEOUT_S) as response:
+                reply = read_json(response)
+        except MeshError as error:
+            self.note(node, "POST", path, "failed:", error.code, error)
+            return None
+        self.note(node, "POST", path, body.get("name", ""))
+        return reply
+
+    def restart_all(self):
+        with self.fault("kill all"):
+            for node in self.cluster.names:
+                self.cluster.kill(node)
+            for node in self.cluster.names:
+                self.cluster.restart(node)
+
+    def pid_of(self, node):
+        return self.cluster.get(node, "/status")["pid"]
+
+    def next_name(self, workload):
+        return f"{workload}-{len(self.runs)}"
+
+    def submit(self, node, workload, budget_cents=None, reuses=None):
+        budgets = [] if budget_cents is None else [(0.0, budget_cents)]
+        with self._naming:
+            self.runs.append(run := Run(self.next_name(workload), workload, budgets, reuses))
+        options = {"name": run.name, "budget_usd": budget_cents and budget_cents / 100}
+        submission = _script_submission if workload.is_script else _detached_submission
+        path, more, rest = submission(run)
+        if reply := self.post(node, path, options | more, rest):
+            run.id, run.acknowledged["submit"] = reply["run"], time.monotonic()
+        return run
+
+    def control(self, node, run, action, budget_cents=None):
+        """Cancel, pause, resume or delete a run, and return whether that was acknowledged."""
+        run.tried.add(action)
+        self.faults.append(stop := Fault(action, time.monotonic(), run=run))
+        if budget_cents:
+            run.budgets.append((time.monotonic(), budget_cents))
+        reply = self.post(node, f"{run.route}/{action}", {"budget_usd": budget_cents / 100} if budget_cents else {})
+        stop.until = time.monotonic()
+        if reply is not None:
+            run.acknowledged.setdefault(action, stop.until)
+        return reply is not None
+
+    def push(self, node):
+        """Deploy a new version of the app, which behaves the same."""
+        source = (PROJECT / "app.py").read_bytes() + f"# version {len(self.pushes)}\n".encode()
+        reply = self.post(node, "/app/push", {"files": [{"path": "app.py", "data": _base64(source)}]})
+        self.pushes.append(next((one["version"] for one in (reply or {}).get("hosts", []) if one.get("version")), None))
+
+    def write(self, node, value):
+        if reply := self.post(node, "/variables/x", {"op": "set", "value": str(value)}):
+            self.writes.append((reply["version"], value))
+
+    def statuses(self, node):
+        """Return the statuses of each run's members, or None if the node cannot tell now."""
+        try:
+            listed = self.cluster.get(node, "/detached-runs")
+        except (NoLeader, OutcomeUnknown, Unreachable):
+            return None
+        return {run: [one for one in reversed(listed) if one["name"] == run.name] for run in self.runs}
+
+
+@contextmanager
+def running_world(latency_s=0.0, **settings):
+    """Start three nodes with enough slots for all workloads, so that a held request blocks only its own run."""
+    with Vendor(latency_s) as vendor:
+        settings = {"models": vendor.models, "worker_threads": 128, "job_slots": 8, "gossip_profile": "lan", **settings}
+        with Cluster(3, app="app:app", folder=PROJECT, **settings) as cluster:
+            yield World(cluster, vendor)
+
+
+@cache
+def outcome_alone(work, *arguments):
+    """Return the outcome of the script without a mesh, and against a vendor of its own."""
+    with Vendor() as vendor, tempfile.TemporaryDirectory() as folder:
+        variables = {
+            "OPENAI_BASE_URL": vendor.url,
+            "OPENAI_API_KEY": "none",
+            "MESHNODE_MODELS": json.dumps(vendor.models),
+        }
+        command = [sys.executable, script.__file__, work, "alone", *(arguments if work == "requests" else ["shipped"])]
+        subprocess.run(command, cwd=folder, env=os.environ | variables, check=True, capture_output=True)
+        return json.loads(Path(folder, "result.json").read_text())
+
+
+def _script_submission(run):
+    workload, files = run.workload, {name: (PROJECT / name).read_bytes() for name in ("app.py", "script.py")}
+    last = "{topic}" if workload.kind == "sweep" else "0" if workload.work == "requests" else workload.code
+    manifest = [[name, len(content), _base64(hashlib.sha256(content).digest())] for name, content in files.items()]
+    options = {
+        "command": ["script.py", workload.work, run.payer, last],
+        "project": {"files": manifest},
+        "each": {"topic": SWEEP_TOPICS} if workload.kind == "sweep" else {},
+        "reuse": run.reuses and run.reuses.id,
+    }
+    return f"/{workload.kind}s", options, b"".join(files.values())
+
+
+def _detached_submission(run):
+    own = dict(script.OPTIONS[run.workload.work])
+    options = {"program": "qa", "metric": own.pop("metric")}
+    if key := {"optimization": "optimize", "selection": "select"}.get(run.workload.work):
+        options[key] = own
+    return "/detached-runs", options, "\n".join(map(json.dumps, script.examples(run.payer))).encode()
+
+
+def _base64(data):
+    return base64.b64encode(data).decode()
