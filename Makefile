@@ -11,7 +11,7 @@ FULL_DEMO := $(BIN)/python -m examples.demo --full --nodes 5
 # module, which takes two thirds of a node's startup time.
 export PYTHONDONTWRITEBYTECODE :=
 
-.PHONY: demo demo-full demo-llm llm install test acceptance clients install-clients replay docker-test docs seeds lint ruff spelling mypy bench soak clean
+.PHONY: demo demo-full demo-llm llm install test acceptance clients install-clients replay docker-test docs seeds chaos lint ruff spelling mypy bench soak clean
 
 demo: $(DEMO_READY)  ## a variable, a demo selection and a DSPy job on a mesh whose nodes are killed, in about a minute
 	$(BIN)/python -m examples.demo
@@ -97,6 +97,11 @@ SEEDS ?= 200
 
 seeds: $(READY)  ## the simulations over 200 fixed seeds; after a change to a simulated core: make seeds SEEDS=2000
 	SEEDS=$(SEEDS) $(BIN)/python -m pytest -q -n 2 --dist load $(SEEDED)
+
+CHAOS_SEEDS ?= 1 2 3 4 5
+
+chaos: $(READY)  ## random operations and faults on real nodes, a minute for each seed: make chaos CHAOS_SEEDS="7 8"
+	$(BIN)/python -m tests.acceptance.runs.chaos $(CHAOS_SEEDS)
 
 lint: ruff spelling mypy  ## style, formatting, spelling and types
 

@@ -29,3 +29,8 @@ def run_on(mesh: BlockingMesh, work: Coroutine[Any, Any, Any]) -> Any:
 def http_target(cluster, name):
     """Return the address and token of a `Cluster`'s node. Raises Unreachable while it is killed."""
     return cluster._node(name)
+
+
+def process_id(cluster, name):
+    """Return the process id of a `Cluster`'s node, which must not be a container."""
+    return cluster._hosts._nodes[name]["pid"]

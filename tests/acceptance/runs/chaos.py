@@ -17,6 +17,7 @@ import psutil
 
 from tests.acceptance.runs import checker
 from tests.acceptance.runs.world import AMPLE_CENTS, WORKLOADS, running_world
+from tests.support.internals import process_id
 
 STORM_S = 25.0
 LATENCY_S = 0.7
@@ -68,7 +69,7 @@ class Storm:
         if kind == "kill all":
             world.restart_all()
             return
-        process = psutil.Process(world.pid_of(node))
+        process = psutil.Process(process_id(self.cluster, node))
         with world.fault(kind, node, f"for {seconds} s"):
             if kind == "vendor error":
                 world.vendor.error = rng.choice([429, 500])

@@ -135,9 +135,6 @@ class World:
             for node in self.cluster.names:
                 self.cluster.restart(node)
 
-    def pid_of(self, node):
-        return self.cluster.get(node, "/status")["pid"]
-
     def next_name(self, workload):
         return f"{workload}-{len(self.runs)}"
 
