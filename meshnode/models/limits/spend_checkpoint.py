@@ -14,6 +14,8 @@ from collections.abc import Callable, Mapping
 
 import structlog
 
+from consensus.machines.ledger import MAX_ACCOUNTS
+from consensus.machines.runs import SWEEP_ID
 from meshnode.core.host.system_info import boot_id
 from meshnode.models.limits.spend_database import SCOPES, SpendDatabase
 from meshnode.models.limits.user_accounts import COPY_SUFFIX
@@ -28,6 +30,7 @@ class SpendCheckpoint:
         self._database = database
         self._write_spent = write
         self._begun: set[tuple[str, int]] = set()  # budgets whose baseline spend is recorded
+        self._excluded: set[str] = set()
 
     def before(self) -> tuple[int, dict[tuple[str, int], int]] | None:
         """Return the previous process's epoch and spend bounds by account and period, or None if unreliable."""
@@ -53,21 +56,28 @@ class SpendCheckpoint:
             forget = ("DELETE FROM held",), ("DELETE FROM noted",), ("DELETE FROM life",)
             self._write(*forget, ("INSERT INTO life VALUES (?, ?)", boot_id(), epoch))
 
+    def exclude(self, account: str) -> None:
+        """Report no interrupted requests for the account of an inner run, whose spending is recorded under its job."""
+        if len(self._excluded) >= MAX_ACCOUNTS:
+            self._excluded.clear()  # each request of a run that is still active adds it again
+        self._excluded.add(account)
+
     def keep(self, account: str, period: int, money: int) -> bool:
         """Record the upper bound for an account and period. Return False if the write fails."""
         if not self._database.is_persistent:
             return True
-        if (account, period) not in self._begun:
+        if (account, period) not in self._begun and account not in self._excluded:
             self._write_spent()
             self._begun.add((account, period))
             scope, name = _scope_and_name(account)
-            begin = f"INSERT OR IGNORE INTO noted SELECT ?, ?, ({_total_spend_sql(scope)})"
+            begin = f"INSERT OR IGNORE INTO noted SELECT ?, ?, ({_total_spend_sql(scope, name)})"
             self._write((begin, account, period, name, name))
         return self._write(("INSERT OR REPLACE INTO held VALUES (?, ?, ?)", account, period, money))
 
     def drop(self, account: str) -> None:
         """Delete the records of an account whose limit was removed."""
         if self._database.is_persistent:
+            self._excluded.discard(account)
             self._begun = {one for one in self._begun if one[0] != account}
             self._write(*((f"DELETE FROM {table} WHERE account = ?", account) for table in ("held", "noted")))  # noqa: S608 - ours
 
@@ -87,10 +97,12 @@ def _scope_and_name(account: str) -> tuple[str, str]:
     return scope, name.removesuffix(COPY_SUFFIX) if scope == "user" else name
 
 
-def _total_spend_sql(scope: str) -> str:
+def _total_spend_sql(scope: str, name: str) -> str:
     """Return SQL for the total recorded spend of one name, which must be bound twice."""
     assert scope in SCOPES, "an account name must begin with its scope"
     same = "lower(user) = lower(?)" if scope == "user" else f"{scope} = ?"
+    if scope == "run" and SWEEP_ID.fullmatch(name):
+        same = f"substr(run, 1, {len(name)}) = ?"  # also its members
     parts = (f"(SELECT coalesce(sum(money), 0) FROM {table} WHERE {same})" for table in ("spent", "cut_off"))  # noqa: S608
     return f"SELECT {' + '.join(parts)}"
 
@@ -98,17 +110,18 @@ def _total_spend_sql(scope: str) -> str:
 def _record_interrupted(database: sqlite3.Connection, held: Mapping[tuple[str, int], int]) -> None:
     """Record the amount that budgets were charged for interrupted requests.
 
-    A request is charged to all its accounts, so only one scope is used, to avoid double counting.
+    A request is charged to all its accounts, so only one scope is used, to avoid double counting. A sweep comes after
+    its members, whose amounts are part of its total.
     """
-    newest = dict(sorted(held))
+    newest = dict(reversed(dict(sorted(held)).items()))
     for scope in SCOPES:
         found = {account: period for account, period in newest.items() if account.startswith(f"{scope} ")}
         for account, period in found.items():
             name = _scope_and_name(account)[1]
             before = database.execute("SELECT money FROM noted WHERE (account, period) = (?, ?)", (account, period))
             if (begun := before.fetchone()) is None:
-                continue  # written by an earlier release
-            (noted,) = database.execute(_total_spend_sql(scope), (name, name)).fetchone()
+                continue  # excluded, or written by an earlier release
+            (noted,) = database.execute(_total_spend_sql(scope, name), (name, name)).fetchone()
             if (money := held[account, period] - (noted - begun[0])) > 0:
                 columns = [name if column == scope else "" for column in ("model", "program", "run", "node", "user")]
                 database.execute(

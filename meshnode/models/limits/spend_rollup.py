@@ -13,6 +13,7 @@ import sqlite3
 from collections.abc import Sequence
 from typing import Any
 
+from consensus.machines.runs import sweep_of
 from meshnode.models.limits.spend_database import KEY, Row, merge_rows, month_hours
 from meshnode.models.limits.spend_records import ALL_ROWS, SUMS
 from meshnode.models.limits.user_accounts import COPY_SUFFIX, USER
@@ -72,9 +73,9 @@ def _roll_up_own(database: sqlite3.Connection, source: str, hour: int) -> None:
         # `spend_checkpoint` subtracts these baselines from the sum of the hourly rows, so they must drop with it.
         accounts = (f"{scope} {name}" for scope, name in zip(_CALLER.split(", "), row, strict=False))
         database.execute(
-            "UPDATE noted SET money = money - ? WHERE account IN (?, ?, ?, ?, ?) "
+            "UPDATE noted SET money = money - ? WHERE account IN (?, ?, ?, ?, ?, ?) "
             "OR lower(account) IN (lower(?), lower(?))",
-            (sums[3], *accounts, USER + row[4], USER + row[4] + COPY_SUFFIX),
+            (sums[3], *accounts, f"run {sweep_of(row[2])}", USER + row[4], USER + row[4] + COPY_SUFFIX),
         )
     for table in ("spent", "cut_off"):
         database.execute(f"DELETE FROM {table} WHERE {_IN_MONTH}", month)  # noqa: S608
