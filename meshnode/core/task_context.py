@@ -46,8 +46,6 @@ NO_OWNER: Owner = ("", "", "", "")
 UNKNOWN_USER = "?"
 #: The owner of the call on whose behalf this code calls tools and runs programs.
 call_owner: ContextVar[Owner] = ContextVar("call_owner", default=NO_OWNER)
-#: The run that pays for the model requests of a metric in the caller's process, or of a demo selection that it starts.
-scored_run: ContextVar[str] = ContextVar("scored_run", default="")
 
 
 def next_tool_depth(tool: str) -> int:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
+from contextlib import closing
 from typing import Any, Protocol, TypeVar
 
 import msgspec
@@ -27,9 +28,9 @@ from meshnode.optimization.demos.progress import plain
 from meshnode.optimization.demos.request import KIND as SELECTION
 from meshnode.optimization.demos.selection_run import summary_of
 from meshnode.optimization.history import storable
-from meshnode.optimization.reserve import detached_budget
 from meshnode.optimization.results import OptimizationProgress, OptimizationResult
-from meshnode.programs.tasks.run_code import CODE, RunCode, stored_code
+from meshnode.programs.tasks.run_code import CODE, RunCode
+from meshnode.programs.tasks.run_context import run_context
 from meshnode.state.variables import Variables
 from meshnode.storage.copies import Delta, Part
 from meshnode.storage.runs import Checkpoint, Finished, Point, Run, State
@@ -46,6 +47,11 @@ class Engine(Protocol):
     @property
     def mesh_id(self) -> str:
         """The id of the node's mesh."""
+        ...
+
+    @property
+    def enclosing_job(self) -> str:
+        """See `Node.enclosing_job`."""
         ...
 
     @property
@@ -84,23 +90,19 @@ async def execute(mesh: Mesh, engine: Engine, record: RunRecord, writer: CopyWri
     runs, examples = _ReplicatedRun(writer), inputs.stored_examples(writer.store, run_id)
     resuming = {"run": run_id, "runs": runs, "on_progress": on_progress, "wait_out_outages": True}
     settings = (await writer.store.call(lambda store: store.load_run(run_id))).settings
-    if CODE in settings:
-        stored_code.set(replace(msgspec.convert(settings[CODE], RunCode), run=run_id))  # for this run's task only
+    code = replace(msgspec.convert(settings[CODE], RunCode), run=run_id) if CODE in settings else None
     if options.pop(SHIPS_CODE, False) and not can_run_code(mesh.me, options.get("tags", {})):
         resuming["distributed"] = True
     result: EvaluationResult | OptimizationResult | Selection
-    try:
+    with closing(runs), run_context(code=code):
         if spec.kind == EVALUATION:
             options |= {"total": spec.total, "keep_results": False, "retry_failed": record.retry_failed}
             result = await engine.evaluate(spec.program, examples, **options | resuming)
         elif spec.kind == SELECTION:
             result = await _select(engine, spec.program, examples, options | {"run": run_id, "store": runs}, live)
         else:
-            detached_budget.set(record.budget)
             result = await engine.optimize(spec.program, examples, **options | resuming)
             result = replace(result, trials=storable(result.trials))
-    finally:
-        runs.close()
     if record.epoch > 1 and not isinstance(result, Selection):  # the engine timed only this owner's part
         result = replace(result, seconds=max(result.seconds, time.time() - spec.created_ms / 1000))
     await writer.write(Delta(parts=[Part(inputs.RESULT, to_json(msgspec.to_builtins(result)))]))

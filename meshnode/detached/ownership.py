@@ -40,10 +40,11 @@ from meshnode.errors import (
     WorkerCrashed,
 )
 from meshnode.evaluation.request_rows import KIND as JOB
-from meshnode.evaluation.wind_down import WindDown, current_wind_down
+from meshnode.evaluation.wind_down import WindDown
 from meshnode.mesh import Caller, Mesh
 from meshnode.models.limits.budget_refusals import BudgetRefusal, take_refusals
 from meshnode.models.limits.run_budget import account_of_run
+from meshnode.programs.tasks.run_context import run_context
 from meshnode.storage.copies import Delta, fence_of
 
 log = structlog.get_logger("meshnode.detached")
@@ -296,8 +297,8 @@ class RunOwnership:
         try:
             await writer.fence()
             await stored.begin()
-            current_wind_down.set(owned.wind_down)
-            engine = asyncio.create_task(self._execute(record, writer, owned.progress))
+            with run_context(budget_usd=record.budget, wind_down=owned.wind_down):
+                engine = asyncio.create_task(self._execute(record, writer, owned.progress))
             helpers = (writer.maintain(owned.progress), stored.watch(), owned.wind_down.cancel_when_finished(engine))
             tasks += [engine, *map(asyncio.create_task, helpers)]
             await asyncio.wait([engine])

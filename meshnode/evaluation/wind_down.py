@@ -6,7 +6,8 @@ import asyncio
 import math
 import time
 from collections.abc import Awaitable, Callable
-from contextvars import ContextVar
+
+from meshnode.programs.tasks.run_context import current_run
 
 POLL_S = 0.05
 
@@ -42,11 +43,7 @@ class WindDown:
             self._busy -= 1
 
 
-#: Set by the owner of a detached run for the task that executes it.
-current_wind_down: ContextVar[WindDown | None] = ContextVar("wind down", default=None)
-
-
 async def on_wind_down(run_id: str, finish: Callable[[], Awaitable[None]]) -> None:
     """Await `finish` when this run's owner requests a stop. Returns immediately for an attached run."""
-    if (wind_down := current_wind_down.get()) is not None and wind_down.run_id == run_id:
+    if (wind_down := current_run().wind_down) is not None and wind_down.run_id == run_id:
         await wind_down.on_request(finish)

@@ -16,6 +16,7 @@ from contextlib import suppress
 from typing import NamedTuple
 from urllib.parse import parse_qsl, unquote
 
+from msgspec.structs import replace
 from starlette.types import Scope
 
 from consensus.machines.api_keys import ApiKey, ApiKeys
@@ -168,7 +169,7 @@ def _parse_suffix(suffix: bytes) -> Origin:
     with suppress(ValueError):  # too many fields
         values = dict(parse_qsl(suffix.decode("latin-1"), keep_blank_values=True, max_num_fields=8))
         if values.keys() <= _ORIGIN_FIELDS:
-            return Origin(**{name: value[:100] for name, value in values.items()})
+            return replace(Origin(), **{name: value[:100] for name, value in values.items()})
     raise CredentialError(
         "unauthorized", "invalid suffix after the API key; allowed are /user=NAME, &program=NAME and &run=NAME"
     )

@@ -26,6 +26,7 @@ from meshnode.models.gateway_address import job_hook
 from meshnode.models.limits.price_list import find_listed
 from meshnode.models.node_services import DirectRequest, NodeServices, Settle
 from meshnode.models.request_types import Call, Usage, UsageDetails
+from meshnode.programs.tasks.run_context import split_payer
 
 UNPRICED = "its price is unknown; if it is not free, offer it as a mesh model with price_input and price_output"
 _MESH_KEY = "sk-mesh-"
@@ -115,7 +116,8 @@ def _as_inner_run() -> Iterator[None]:
     if (hook := job_hook()) is None or dspy_provider.metering_node() is None:
         yield
         return
-    token = hook.inner_run.set(dspy_provider.current_origin().run)
+    payer = dspy_provider.current_origin().run
+    token = hook.inner_run.set(split_payer(payer)[1] or payer)
     try:
         yield
     finally:

@@ -19,11 +19,11 @@ from typing import TYPE_CHECKING, Any
 from urllib.parse import quote
 
 from meshnode.core.import_hooks import when_imported
-from meshnode.core.task_context import scored_run
 from meshnode.errors import ConfigError, MeshError
 from meshnode.models.gateway_address import BASE_VARIABLE, GatewayAddress, worker_gateway_address
 from meshnode.programs.adapters import is_worker_process
 from meshnode.programs.tasks.ownership import current_owner, likely_owner
+from meshnode.programs.tasks.run_context import current_run
 
 if TYPE_CHECKING:
     from meshnode.models.node_services import NodeServices
@@ -171,7 +171,7 @@ def charging_to(run: str) -> Iterator[None]:
 
 def named_run() -> str:
     """Return the id of the run to charge: that of the innermost `charging_to` or the running metric, else ""."""
-    return next(reversed(_named_runs), "") or scored_run.get()
+    return next(reversed(_named_runs), "") or current_run().payer
 
 
 def register(reach: GatewayAddress) -> None:

@@ -7,7 +7,6 @@ in flight in the same middleware as the gateway's, so limits, budgets and spend 
 from __future__ import annotations
 
 import asyncio
-from collections import deque
 from contextvars import ContextVar
 
 from meshnode.core.config.models import ModelSettings
@@ -15,6 +14,7 @@ from meshnode.errors import BudgetUsedUp, InvalidInput, NoLeader
 from meshnode.models.limits.accounts import accounts_of
 from meshnode.models.limits.middleware import with_limits
 from meshnode.models.limits.price_list import find_listed
+from meshnode.models.limits.run_budget import with_payer
 from meshnode.models.limits.service import LimitService
 from meshnode.models.limits.spend_records import SpendRecords
 from meshnode.models.node_services import DirectRequest, Settle
@@ -25,7 +25,6 @@ from meshnode.programs.tasks.abandoned import abandoned_runs
 from meshnode.programs.tasks.costs import task_costs
 
 MAX_MODELS = 256
-MAX_RUNS = 64
 
 
 class _InFlight:
@@ -51,11 +50,11 @@ async def _await_caller(_: Call) -> Answer:
 class DirectRequests:
     """A node's accounting of direct requests."""
 
-    def __init__(self, limits: LimitService, spending: SpendRecords) -> None:
+    def __init__(self, limits: LimitService, spending: SpendRecords, node_id: str) -> None:
+        self._node_id = node_id
         self._limits = limits
         self._spending = spending
         self._backends: dict[tuple[str, str | None], Backend] = {}
-        self._known_runs: deque[str] = deque(maxlen=MAX_RUNS)
         self._tasks: set[asyncio.Task[Answer]] = set()
 
     async def admit(self, request: DirectRequest) -> Settle:
@@ -63,10 +62,9 @@ class DirectRequests:
 
         Raises BudgetUsedUp, InvalidInput, NoLeader or Overloaded.
         """
-        call, backend, state = request.call, await self._backend_for(request), _InFlight()
-        if (run := call.origin.run) and run not in self._known_runs:
-            await self._limits.catch_up()  # its budget was set a moment ago, perhaps through another node
-            self._known_runs.append(run)
+        call, backend, state = with_payer(request.call, self._node_id), await self._backend_for(request), _InFlight()
+        if call.origin.run:
+            await self._limits.catch_up(call.origin.run)
         task = asyncio.create_task(self._tracked(backend, call, state))
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
@@ -109,7 +107,7 @@ class DirectRequests:
         try:
             answer = await backend(call)
         except NoLeader:
-            if self._limits.may_limit(accounts_of(call)):
+            if call.origin.has_budget or self._limits.may_limit(accounts_of(call)):
                 raise
             # A program with a model of its own must not depend on a leader, unless it is known to have a limit.
             answer = await _await_caller(call)

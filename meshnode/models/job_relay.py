@@ -14,6 +14,7 @@ from meshnode.models.json_bodies import encode
 from meshnode.models.providers.http_responses import StreamsWithUsage, buffered_response
 from meshnode.models.request_types import PATHS, Answer, Call, Usage
 from meshnode.models.responses.verdicts import VERDICT
+from meshnode.programs.tasks.run_context import split_payer
 
 RUN_HEADER = "x-meshnode-run"
 
@@ -42,7 +43,8 @@ class JobRelay:
         await self._server.aclose()
 
     async def _post(self, call: Call, received: dict[str, str], changes: Mapping[str, Any]) -> UpstreamResponse:
-        headers = {**call.headers, RUN_HEADER: "" if call.origin.run == self._run_id else call.origin.run}
+        run = call.origin.inner_run or split_payer(call.origin.run)[1] or call.origin.run
+        headers = {**call.headers, RUN_HEADER: "" if run == self._run_id else run}
         headers["cache-control"] = "no-cache" if call.reuse is False else call.cache_control
         reply = await self._server.post(
             PATHS[call.form], encode({**call.fields, "model": call.model, **changes}), headers

@@ -71,6 +71,7 @@ class Origin(msgspec.Struct, array_like=True, frozen=True):
 
     trace: the caller's traceparent. mark: identifies the calling task on its node
     (`meshnode.programs.tasks.abandoned`). inner_run: a run that the job `run` has started; its budget applies too.
+    has_budget: `run` is attached and was started with a budget, so it has ended if its account is gone.
     """
 
     node: str = ""
@@ -80,6 +81,7 @@ class Origin(msgspec.Struct, array_like=True, frozen=True):
     trace: str = ""
     mark: str = ""
     inner_run: str = ""
+    has_budget: bool = False
 
 
 class Call(msgspec.Struct, array_like=True, frozen=True, dict=True):

@@ -49,6 +49,7 @@ from meshnode.models.limits.budget_calendar import GetTime
 from meshnode.models.limits.middleware import warn_without_price, with_limits
 from meshnode.models.limits.quota_waiters import publish_quota_waiters
 from meshnode.models.limits.remove_limit import IsConfigured
+from meshnode.models.limits.run_budget import with_payer
 from meshnode.models.limits.service import GetQuotaWaiters, LimitService
 from meshnode.models.limits.spend_checkpoint import SpendCheckpoint
 from meshnode.models.limits.spend_records import GetSpend, SpendRecords
@@ -129,7 +130,7 @@ class Models:
         self._spend_copies = SpendReplication(mesh, node_id, self.spending)
         self.limits = LimitService(mesh, node_id, SpendCheckpoint(self.spending.database, self.spending.write))
         publish_quota_waiters(mesh.live, self.limits)
-        self.direct = DirectRequests(self.limits, self.spending)
+        self.direct = DirectRequests(self.limits, self.spending, node_id)
         self._upstreams = UpstreamDirectory(mesh, self._endpoints.get, lambda name: self._dispatcher.endpoints_of(name))
         mesh.serve(GetSpend, lambda request, _: self.spending.sums(request.by, request.since, request.only))
         mesh.serve(GetQuotaWaiters, lambda _, __: self.limits.waiting())
@@ -171,6 +172,8 @@ class Models:
 
     async def _ask(self, call: Call) -> Answer:
         send: Backend | None = None
+        if call.origin.run:
+            call = with_payer(call, self._node_id)
         if self.relay is not None:
             send = self.relay.ask if call.model not in self._endpoints and call.form in PATHS else None
         elif call.origin.run and not call.is_job and self.job_backend is not None and call.form in PATHS:

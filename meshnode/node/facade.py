@@ -33,6 +33,7 @@ class NodeMesh:
         self._state: State | None = None
         self._variables: State | None = None
         self._slots: LiveSlots | None = None
+        self.charge: Callable[[Request[Any], Member | None], Request[Any]] | None = None  # see `Payer.charge`
         self.live = LiveValues(node_id, self._cast_live)
         for channel, command in COMMANDS.items():
             dispatch.serve_raw(command, partial(self.live.receive, channel))
@@ -94,6 +95,8 @@ class NodeMesh:
             task: Any = message
             message = replace(task, after=self._variables.written_index)
         node_id = self._directory.resolve(peer)
+        if self.charge is not None:
+            message = self.charge(message, self._directory.get(node_id))
         try:
             return await self._dispatch.request(node_id, message, timeout_s=timeout_s)
         except Unreachable:

@@ -20,7 +20,6 @@ from meshnode.jobs.workspace import FOLDER_VARIABLE, JOB_VARIABLE, TAGS_VARIABLE
 from meshnode.mesh import Mesh
 from meshnode.models.job_relay import JobRelay
 from meshnode.models.service import Models
-from meshnode.optimization.results import HeldOut
 from meshnode.programs.app import App
 from meshnode.programs.import_guard import is_unguarded
 from meshnode.programs.tasks.run_code import RunCode
@@ -60,7 +59,7 @@ def job_tags() -> dict[str, str]:
 
 
 class JobSelections:
-    """Stores the demo selections of this process in its job; see `SelectingJob`."""
+    """Stores the demo selections of this process in its job; see `EnclosingJob`."""
 
     def __init__(self, mesh: Mesh, app: App | None) -> None:
         self._mesh = mesh
@@ -74,9 +73,9 @@ class JobSelections:
                 return await self._mesh.request(record.owner, ExchangeDecision(record.run_id, key, decision))
         return None
 
-    def report(self, held_out: HeldOut) -> None:
+    def report(self, score: float, examples: int) -> None:
         """Make a held-out score the job's."""
-        report_result({"held-out score": f"{held_out.score:.2f} on {held_out.examples} examples"}, held_out.score)
+        report_result({"held-out score": f"{score:.2f} on {examples} examples"}, score)
 
 
 def _location_in_job(app: App) -> str | None:

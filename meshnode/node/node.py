@@ -19,7 +19,6 @@ from meshnode.core.host.node_registry import node_token
 from meshnode.core.logs import restore_logs
 from meshnode.core.node_identity import Identity
 from meshnode.core.serialization import pack
-from meshnode.core.task_context import scored_run
 from meshnode.core.text.redaction import register_secret
 from meshnode.core.tracing import within
 from meshnode.errors import Closed, InvalidInput
@@ -39,8 +38,8 @@ from meshnode.node.core_assembly import CoreAssembly
 from meshnode.node.core_node import CoreNode
 from meshnode.node.http_setup import NodeHttp
 from meshnode.node.job_client import JobSelections, job_code, job_relay, job_tags
+from meshnode.node.payer import Payer
 from meshnode.node.run_defaults import task_timeout, with_defaults
-from meshnode.optimization.demos.selection_run import selecting_job
 from meshnode.optimization.history import KIND as OPTIMIZATION
 from meshnode.optimization.optimizer import run_optimization
 from meshnode.optimization.options import OptimizeOptions
@@ -48,7 +47,8 @@ from meshnode.optimization.promotion import Programs
 from meshnode.optimization.request import optimization_request
 from meshnode.programs.app import check_app
 from meshnode.programs.script_state import snapshots
-from meshnode.programs.tasks.run_code import RunCode, stored_code
+from meshnode.programs.tasks.run_code import RunCode
+from meshnode.programs.tasks.run_context import current_run, run_context
 from meshnode.programs.tasks.tool_calls import call_tool
 from meshnode.server.health import state_health, write_health
 from meshnode.server.mesh_runs import MeshRuns
@@ -93,6 +93,8 @@ class Node(CoreNode):
         self.active_evaluations = ActiveEvaluations()
         self._job_code: RunCode | None = None
         self._job_tags: dict[str, str] = {}
+        self._payer = Payer(self.identity.node_id)
+        self.mesh.charge = self._payer.charge
 
     async def _assemble(self, core: CoreAssembly) -> None:
         if self.app is None and (location := self._location or pushed_location(self.config)) is not None:
@@ -110,7 +112,8 @@ class Node(CoreNode):
         if self.config.role == "client":
             self._job_code = await job_code(self.mesh, self.app)
             self.models.relay = job_relay(self.config, self.mesh, self.models)
-            self._job_tags = {} if self.models.relay is None else job_tags()
+            if self.models.relay is not None:
+                self._payer.job, self._job_tags = os.environ[JOB_VARIABLE], job_tags()
 
     async def _load_app(self, location: str) -> None:
         """Load the app in a thread, then undo any changes it made to logging."""
@@ -125,6 +128,11 @@ class Node(CoreNode):
     def model_key(self) -> str | None:
         """The gateway's shared API key; None if it is switched off or the node serves no HTTP."""
         return None if self.shared_key is None else self.shared_key.current()
+
+    @property
+    def enclosing_job(self) -> str:
+        """The id of the job that this client runs in, and that pays for its work; empty outside a job."""
+        return self._payer.job
 
     @property
     def ready(self) -> dict[str, Any]:
@@ -266,7 +274,7 @@ class Node(CoreNode):
         if self._job_code is not None and self.app is not None and program in self.app.offered:
             taken = pack(await asyncio.to_thread(snapshots, self.app, [program]))
             return self._view(replace(self._job_code, snapshots=taken), self.app.offered)
-        return self._view(stored_code.get() or await deployed_code(self.mesh, program), [program])
+        return self._view(current_run().code or await deployed_code(self.mesh, program), [program])
 
     async def _completed(self, program: str, given: Mapping[str, Any]) -> dict[str, Any]:
         if self._left.is_set():
@@ -279,14 +287,9 @@ class Node(CoreNode):
     ) -> AsyncIterator[tuple[Mesh, Mapping[str, Any]]]:
         options = await self._completed(program, {**given, "runs": given.get("store")})
         del options["runs"]  # a selection's argument of that name is a number
-        job = selecting_job.set(None if self.models.relay is None else JobSelections(self.mesh, self.app))
-        payer = scored_run.set(os.environ.get(JOB_VARIABLE) or scored_run.get())
-        try:
+        with run_context(job=JobSelections(self.mesh, self.app) if self._payer.job else None):
             async with self._run_scope("select", program) as mesh:
                 yield mesh, options
-        finally:
-            scored_run.reset(payer)
-            selecting_job.reset(job)
 
     @asynccontextmanager
     async def _run_scope(self, operation: str, program: str) -> AsyncIterator[Mesh]:

@@ -71,7 +71,7 @@ class RunWorkers:
         await self.pools.adopt(_files(folder), workers, needed_at)
 
     def select(
-        self, code: RunCode, caller: str, folder: Path | None, current: WorkerPool | None
+        self, code: RunCode, payer: str, caller: str, folder: Path | None, current: WorkerPool | None
     ) -> AbstractAsyncContextManager[Workers] | None:
         """Return the workers for this code, or None if the node's current app serves it. Raises UnknownMethod.
 
@@ -84,7 +84,7 @@ class RunWorkers:
             if self._config.accept_apps is None:
                 raise UnknownMethod(f"this host runs no shipped code; {start_with('--accept-apps DIR')} to allow it")
             if code.is_job:
-                return self._of_job(code, caller)
+                return self._of_job(code, payer, caller)
             return self.pools.use((code.files, code.app), partial(self._start_shipped, code, caller, None))
         if self._store is None:
             return None
@@ -101,7 +101,7 @@ class RunWorkers:
         return None
 
     @asynccontextmanager
-    async def _of_job(self, code: RunCode, caller: str) -> AsyncIterator[Workers]:
+    async def _of_job(self, code: RunCode, payer: str, caller: str) -> AsyncIterator[Workers]:
         assert self.gateways is not None
         gateway = await self.gateways.join(code.run, code.epoch)
         key = gateway, code.app, code.argv
@@ -110,7 +110,7 @@ class RunWorkers:
             gateway.stack.push_async_callback(self.pools.discard, key)
             return self._start_shipped(code, caller, gateway, stack)
 
-        async with gateway.task(), self.pools.use(key, start) as workers:
+        async with gateway.task(payer), self.pools.use(key, start) as workers:
             yield workers
 
     @asynccontextmanager

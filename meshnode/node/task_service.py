@@ -26,6 +26,7 @@ from meshnode.evaluation.scheduler.messages import HasDelayedTasks, RunTask, Tas
 from meshnode.jobs.replay.worker_gateway import WorkerGateways
 from meshnode.jobs.workspace import worker_variables
 from meshnode.mesh import Caller, Mesh, State
+from meshnode.models.limits.run_budget import note_budget
 from meshnode.models.service import Models
 from meshnode.models.worker_socket import SOCKET_VARIABLE
 from meshnode.node.code_pools import Workers
@@ -36,6 +37,7 @@ from meshnode.programs.roles import Group
 from meshnode.programs.tasks.lanes import lane_suffix
 from meshnode.programs.tasks.model_requests import task_requests
 from meshnode.programs.tasks.observation import applying_cache_option
+from meshnode.programs.tasks.run_context import split_payer
 from meshnode.programs.tasks.tool_calls import ToolRouter
 from meshnode.state.notify_workers import VariablePusher
 from meshnode.usage import Tally, Use
@@ -258,8 +260,10 @@ class TaskService:
 
     async def run(self, message: RunTask, caller: Caller) -> TaskReply:
         """Run one task. See `RunTask` for errors."""
+        if message.run_id:
+            note_budget(self._mesh, message.run_id, message.has_budget)
         if message.code is not None:
-            beside = self._run_workers.select(message.code, caller.peer, self._folder, self._pool)
+            beside = self._run_workers.select(message.code, message.run_id, caller.peer, self._folder, self._pool)
             if beside is not None:
                 async with beside as workers:
                     if workers.pushing is not None:
@@ -273,7 +277,7 @@ class TaskService:
         is_job = message.code is not None and message.code.is_job
         if is_job and self._run_workers.gateways is not None:
             with suppress(MeshError):  # only to learn of held requests
-                await self._run_workers.gateways.join(message.run_id)
+                await self._run_workers.gateways.join(split_payer(message.run_id)[0])
         try:
             pool = self._pool or await self._started()
             if not self._runs_own and is_live and self._needs_fallback_pool(message, pool):

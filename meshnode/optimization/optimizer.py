@@ -19,7 +19,6 @@ import msgspec
 from msgspec.structs import replace
 
 from meshnode.core.legacy_errors import reason_of, run_of
-from meshnode.core.task_context import scored_run
 from meshnode.errors import AppError, BudgetUsedUp, InvalidInput, MeshError
 from meshnode.evaluation.batched import BatchedEvaluation
 from meshnode.evaluation.dataset import Examples
@@ -40,7 +39,7 @@ from meshnode.optimization.options import OptimizeOptions
 from meshnode.optimization.reflective.side_runs import SideRuns
 from meshnode.optimization.reflective.strategy import Gepa
 from meshnode.optimization.request import OptimizationRequest, PreparedSearch, optimization_request, prepare
-from meshnode.optimization.reserve import Reserve, detached_budget
+from meshnode.optimization.reserve import Reserve
 from meshnode.optimization.results import (
     HeldOut,
     OptimizationProgress,
@@ -54,6 +53,7 @@ from meshnode.optimization.state_precheck import takes_no_state
 from meshnode.optimization.tradeoff import best_of_each_kind, trade_offs
 from meshnode.optimization.trial_runner import TrialRunner
 from meshnode.programs.state_validation import MODEL
+from meshnode.programs.tasks.run_context import current_run, run_context
 from meshnode.recovery import Reason, Severity, category_of_name
 from meshnode.storage.trial_rows import TEST_TRIALS
 
@@ -117,7 +117,7 @@ class Optimizer:
         races = request.race and self._space.rules.races and getattr(self._strategy, "races", True)
         self._rule: Rule = getattr(self._strategy, "rule", _default_rule(self._space)) if races else score_all
         self._order = shuffled(size, request.seed) if races else range(size)
-        self._reserve = Reserve(self._run_id, request.budget_usd or detached_budget.get(), len(self._test))
+        self._reserve = Reserve(self._run_id, request.budget_usd or current_run().budget_usd, len(self._test))
         self._by_state: dict[str, Trial] = {}
         self._best_rows: BatchedEvaluation | None = None
         self._running: dict[int, tuple[Candidate, BatchedEvaluation]] = {}
@@ -131,8 +131,11 @@ class Optimizer:
 
     async def run(self, models: Backend | None = None) -> OptimizationResult:
         """Try candidates until the budget is used up or the strategy has no more; see `optimize`."""
+        with run_context(payer=self._run_id):  # the tasks of its evaluations and the metric's threads copy the context
+            return await self._run(models)
+
+    async def _run(self, models: Backend | None) -> OptimizationResult:
         state: Any = "failed"
-        token = scored_run.set(self._run_id)  # the tasks of its evaluations and the metric's threads copy the context
         if isinstance(self._strategy, Gepa):
             context = self._mesh, self._program, self._request, self._runner
             self._strategy.attach(SideRuns(*context, models, self._require_funds, self._reserve.budget_usd is not None))
@@ -151,7 +154,6 @@ class Optimizer:
             state = "stopped"
             raise
         finally:
-            scored_run.reset(token)
             if isinstance(self._strategy, Gepa):
                 self._strategy.close()
             if self._history is not None:

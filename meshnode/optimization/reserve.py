@@ -7,7 +7,6 @@ so far; the ledger enforces the budget itself.
 from __future__ import annotations
 
 from collections.abc import Iterable
-from contextvars import ContextVar
 
 from meshnode.core.text.money import dollars
 from meshnode.errors import BudgetUsedUp
@@ -17,9 +16,6 @@ from meshnode.models.limits.run_budget import account_of_run
 
 MAX_SHARE = 0.5  # of the budget
 MARGIN = 1.15
-
-#: Set by the owner of a detached run, which applies the budget itself, for the task that executes it.
-detached_budget: ContextVar[float | None] = ContextVar("detached budget", default=None)
 
 
 class Reserve:

@@ -30,6 +30,7 @@ from meshnode.programs.roles import Group
 from meshnode.programs.tasks.abandoned import abandoned_runs
 from meshnode.programs.tasks.costs import task_costs
 from meshnode.programs.tasks.result import TaskReply
+from meshnode.programs.tasks.run_context import split_payer
 from meshnode.programs.tasks.timeouts import UNDECLARED, run_s
 from meshnode.usage import Tally
 from meshnode.workers.assignment import Assignment
@@ -234,7 +235,8 @@ class WorkerPool:
     def extend_timeouts(self, run_id: str, seconds: float) -> None:
         """Stop the clocks of a run's tasks for a wait that has just passed."""
         for job in self._jobs.values():
-            if job.requests is not None and isinstance(job.message, Run) and job.message.task.id == run_id:
+            is_of_run = isinstance(job.message, Run) and split_payer(job.message.task.id)[0] == run_id
+            if job.requests is not None and is_of_run:
                 job.requests.add_wait(seconds)
 
     async def call_tool(self, name: str, args: Mapping[str, Any], *, timeout_s: float = 30.0) -> Any:

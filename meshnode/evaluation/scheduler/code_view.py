@@ -66,10 +66,8 @@ class _CodeView(_View):
 
     def request(self, peer: str, message: Request[Any], *, timeout_s: float = 30.0) -> Awaitable[Any]:
         if isinstance(message, RunTask):
-            # A job pays for all of its tasks' model requests.
-            run_id = self._code.run if self._code.is_job else message.run_id
             code = replace(self._code, hosts=(peer,) if peer in self._code.hosts else ())
-            message = replace(message, code=code, run_id=run_id)
+            message = replace(message, code=code)
         return self._mesh.request(peer, message, timeout_s=timeout_s)
 
     def _seen(self, member: Member) -> Member:

@@ -19,7 +19,7 @@ class RunTask(Request[TaskReply], array_like=True, frozen=True, gc=False):
     state: the program's JSON state; None for the default.
     timeout_s: the run time limit, from the start in the worker. Waits for a model's limits do not count.
     attempt: 1 for the first try.
-    run_id: groups an evaluation's tasks in logs and spans.
+    run_id: its payer (`meshnode.programs.tasks.run_context`), which also groups tasks in logs and spans.
     accounted: whether to include model usage and steps in the reply.
     session, variables: the calling session and its packed variables.
     depth: the nesting depth of tool calls; see `meshnode.core.task_context`.
@@ -28,6 +28,7 @@ class RunTask(Request[TaskReply], array_like=True, frozen=True, gc=False):
     user: who pays for the program's model requests.
     lane: the optimization lane of the task's candidate; see `meshnode.programs.tasks.lanes`.
     code: the shipped project or the app version to run it in; None for the node's current app.
+    has_budget: see `Origin`.
 
     The peer returns `TaskReply` whenever the program ran. Otherwise it raises Overloaded (no free slot), MeshTimeout
     (exceeded `timeout_s`), WorkerCrashed, UnknownMethod (unknown program or metric), AppError (the builder failed),
@@ -53,6 +54,7 @@ class RunTask(Request[TaskReply], array_like=True, frozen=True, gc=False):
     options: TaskOptions | None = None
     lane: int | None = None
     code: RunCode | None = None
+    has_budget: bool = False
 
 
 class HasDelayedTasks(Request[bool], array_like=True, frozen=True):

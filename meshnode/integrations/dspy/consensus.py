@@ -20,7 +20,6 @@ from dspy.teleprompt import Teleprompter
 
 from consensus.selection.choice import Weights
 from meshnode.core.serialization import pack
-from meshnode.core.task_context import scored_run
 from meshnode.errors import InvalidInput, MeshError, RemoteError
 from meshnode.evaluation import metrics
 from meshnode.integrations.dspy import state
@@ -36,6 +35,7 @@ from meshnode.optimization.demos.estimate import MAX_TEST, source_count
 from meshnode.optimization.demos.round_spec import RUNS
 from meshnode.optimization.demos.select import Demos
 from meshnode.programs.app import App
+from meshnode.programs.tasks.run_context import run_context
 
 log = structlog.get_logger("meshnode.dspy")
 
@@ -112,21 +112,21 @@ class DemoConsensus(Teleprompter):
         payer = named_run()
 
         async def select() -> Selection:
-            scored_run.set(payer)
-            return await self._demos.select(
-                name,
-                examples,
-                k=self._k,
-                metric=self._metric_name,
-                weights=self._weights,
-                deadline_s=self._deadline_s,
-                threshold=self._threshold,
-                state=base,
-                labelled=self._labelled,
-                runs=self._runs,
-                on_progress=self._on_progress,
-                **self._options,
-            )
+            with run_context(payer=payer):
+                return await self._demos.select(
+                    name,
+                    examples,
+                    k=self._k,
+                    metric=self._metric_name,
+                    weights=self._weights,
+                    deadline_s=self._deadline_s,
+                    threshold=self._threshold,
+                    state=base,
+                    labelled=self._labelled,
+                    runs=self._runs,
+                    on_progress=self._on_progress,
+                    **self._options,
+                )
 
         found: Selection = self._run(select())
         return found

@@ -20,7 +20,7 @@ from meshnode.integrations.dspy_metering import UNPRICED, why_unmetered
 from meshnode.integrations.dspy_provider import PREFIX, charging_to
 from meshnode.mesh import Mesh
 from meshnode.models.limits.price_list import find_listed
-from meshnode.models.limits.run_budget import within_budget
+from meshnode.models.limits.run_budget import note_budget, within_budget
 from meshnode.storage.runs import runs_in_mesh
 
 log = structlog.get_logger("meshnode.dspy")
@@ -64,6 +64,7 @@ class DspySession:
             raise MeshError("a session is open already; close it before opening another")
         with runs_in_mesh(self._mesh_id):
             self._journal = ForwardJournal(self.run, self._runs)
+        note_budget(self._link.mesh, self.run, self._budget_usd is not None)
         try:
             if self._budget_usd is not None:
                 limit = self._link.wait(self._set_limit(self._link.mesh))

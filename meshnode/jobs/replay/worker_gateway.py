@@ -29,10 +29,11 @@ from meshnode.jobs.replay.shared_attempt import READ_BYTES, AppendOutput, JoinAt
 from meshnode.jobs.startup._meshnode_redirect import CHECK_HEADER, GATEWAY_VARIABLE, TARGET_HEADER
 from meshnode.mesh import Mesh
 from meshnode.models.gateway_address import past_proxies
-from meshnode.models.job_relay import JobRelay
+from meshnode.models.job_relay import RUN_HEADER, JobRelay
 from meshnode.models.request_types import Backend
 from meshnode.models.service import Models
 from meshnode.programs.tasks.observation import uncached_runs
+from meshnode.programs.tasks.run_context import split_payer
 from meshnode.programs.tasks.timeouts import MAX_TIMEOUT_S
 
 OUTPUT_S = 0.2
@@ -49,7 +50,8 @@ class WorkerGateway:
 
     def __init__(self, mesh: Mesh, models: Models, record: RunRecord, on_held: OnHeld) -> None:
         self._mesh, self._models, self._run_id, self._owner = mesh, models, record.run_id, record.owner
-        self._broken = self._tasks = 0
+        self._broken = 0
+        self._tasks: list[str] = []  # the inner run of each running task, or ""
         self._unsent, self._sending = b"", asyncio.Lock()
         self._on_held = on_held
         self._clients: WeakSet[asyncio.StreamWriter] = WeakSet()
@@ -58,13 +60,14 @@ class WorkerGateway:
         self.running = asyncio.create_task(self._run())
 
     @asynccontextmanager
-    async def task(self) -> AsyncIterator[None]:
+    async def task(self, payer: str) -> AsyncIterator[None]:
         """Run a task, and deliver its output. Raises Unreachable if its result may rest on a lost request."""
-        broken, self._tasks = self._broken, self._tasks + 1
+        broken, inner_run = self._broken, split_payer(payer)[1]
+        self._tasks.append(inner_run)
         try:
             yield
         finally:
-            self._tasks -= 1
+            self._tasks.remove(inner_run)
         await self._send_output()
         if self._broken != broken:
             raise Unreachable(f"{self._mesh.me.name} lost its connection to the job's host")
@@ -128,6 +131,8 @@ class WorkerGateway:
 
     async def _forward(self, raw: bytes, headers: dict[bytes, bytes], writer: asyncio.StreamWriter) -> None:
         added = b"\r\nconnection: close" + b"\r\ncache-control: no-cache" * (self._run_id in uncached_runs)
+        if RUN_HEADER.encode() not in headers and len(set(self._tasks)) == 1:  # a plain client does not name its run
+            added += f"\r\n{RUN_HEADER}: {self._tasks[0]}".encode()
         with closing(writer), suppress(OSError, ValueError):  # the client is gone, or the attempt has ended
             try:
                 if headers.get(CHECK_HEADER.encode()) == b"own":  # only this host can see its workers' servers

@@ -139,6 +139,8 @@ class _LimitedBackend:
         if self._price is None and call.price is not None:
             return await self._at_price(call.price).answer(call)
         try:
+            if call.origin.run:
+                await self._limits.require_active(call.origin)
             admission = None if self._limits.is_open else await self._admit(call)
         except BudgetUsedUp as error:
             return limit_error(str(error), reason=error.code, run_id=error.run_id)
@@ -271,6 +273,8 @@ class _LimitedBackend:
                 with clock_stopped(call.origin.mark):
                     waiting = self._wait(flow, admission, () if is_reserved else budgets)
                     await (waiting if call.may_wait else _briefly(waiting))
+                if call.origin.run:  # its end removes the budget that it may have waited for
+                    await self._limits.require_active(call.origin)
         except BaseException:
             self._release(admission)
             raise

@@ -1,4 +1,8 @@
-"""A run's dollar budget, which is an account in the ledger for as long as the run executes."""
+"""A run's dollar budget, which is an account in the ledger for as long as the run executes.
+
+A missing account must not mean that an ended run is unlimited. The record of a detached run says that it has ended.
+An attached run has no record, so its tasks and requests say that it has a budget.
+"""
 
 from __future__ import annotations
 
@@ -7,17 +11,60 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
 import structlog
+from msgspec.structs import replace
 
 from consensus.machines.ledger import NANO, NONE, Limit, Rules
+from consensus.machines.runs import UNFINISHED, sweep_of
 from meshnode.errors import InvalidInput, MeshError
-from meshnode.mesh import Mesh
+from meshnode.mesh import Member, Mesh
 from meshnode.models.limits import spend_records
 from meshnode.models.limits.set_limit import commit_limit
 from meshnode.models.limits.spend_replication import mesh_spend, replica_candidates
+from meshnode.models.request_types import Call, Origin, with_changes
+from meshnode.programs.tasks.run_context import split_payer
 
 log = structlog.get_logger("meshnode.models")
 
 REQUEST_S = 2.0
+SWEEP_LEVEL = 1  # the protocol level from which a node enforces a sweep's budget
+NESTED_LEVEL = 2  # the one from which it runs the tasks of a run that has its own budget inside a job
+MAX_REMEMBERED = 4096
+_WITHOUT_INNER_RUNS = ("0.1.", "0.2.", "0.3.")
+
+#: (node id, run id) for the attached runs with a budget that a node has started or worked for, the newest last.
+budgeted_runs: dict[tuple[str, str], None] = {}
+
+
+def note_budget(mesh: Mesh, run_id: str, has_budget: bool) -> None:
+    """Remember whether a run has a budget, also for the requests that its threads make after it has ended."""
+    budgeted_runs.pop(key := (mesh.me.node_id, run_id), None)
+    if has_budget:
+        budgeted_runs[key] = None
+        if len(budgeted_runs) > MAX_REMEMBERED:
+            del budgeted_runs[next(iter(budgeted_runs))]
+
+
+def with_payer(call: Call, node_id: str) -> Call:
+    """Return a request from one of a node's processes, with the accounts that its payer stands for."""
+    run, inner_run = split_payer(call.origin.run)
+    if inner_run:
+        return with_changes(call, origin=replace(call.origin, run=run, inner_run=inner_run))
+    return with_changes(call, origin=replace(call.origin, has_budget=True)) if (node_id, run) in budgeted_runs else call
+
+
+def has_ended(mesh: Mesh, origin: Origin) -> bool:
+    """Return whether the run behind a request has ended, according to this node's replica."""
+    machine = mesh.state.machine
+    if (record := machine.runs.get(origin.run)) is not None:
+        return record.status not in UNFINISHED
+    return origin.has_budget and machine.ledger.rules(account_of_run(origin.run)) is None
+
+
+def ignored_budget(mesh: Mesh, member: Member, origin: Origin) -> str:
+    """Return a run whose budget applies to a request, and which the member's release would ignore; else ""."""
+    sweep = sweep_of(origin.run) if member.protocol_level < SWEEP_LEVEL else ""
+    inner_run = origin.inner_run if member.release.startswith(_WITHOUT_INNER_RUNS) else ""
+    return next((run for run in (sweep, inner_run) if run and mesh.state.machine.ledger.rules(account_of_run(run))), "")
 
 
 def account_of_run(run_id: str) -> str:
@@ -38,6 +85,7 @@ async def within_budget(mesh: Mesh, run_id: str, budget: float | None) -> AsyncI
 
     Raises InvalidInput, StorageError, NoLeader or OutcomeUnknown.
     """
+    note_budget(mesh, run_id, budget is not None)
     if budget is None:
         yield
         return

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import math
 import time
+from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
@@ -32,10 +33,12 @@ from meshnode.models.limits.budget_calendar import BudgetCalendar, GetTime, peri
 from meshnode.models.limits.budget_refusals import BudgetRefusals
 from meshnode.models.limits.caller_queues import CallerQueues
 from meshnode.models.limits.leases import Charge
+from meshnode.models.limits.run_budget import account_of_run, has_ended
 from meshnode.models.limits.set_limit import commit_limit
 from meshnode.models.limits.shares import Shares
 from meshnode.models.limits.spend_checkpoint import SpendCheckpoint
 from meshnode.models.limits.user_accounts import COPY_SUFFIX, DEFAULT, USER, accounts_of_user
+from meshnode.models.request_types import Origin
 from meshnode.state.replication.steadiness import is_memory_only
 
 log = structlog.get_logger("meshnode.models.limits")
@@ -48,6 +51,7 @@ CLOCK_POLL_INTERVAL_S = 60.0  # interval between polls of peers' clocks
 CLOCK_POLL_PEERS = 8  # peers per poll
 CLOCK_POLL_TIMEOUT_S = 1.0
 ANNOUNCE_TIMEOUT_S = 1.0
+MAX_KNOWN_RUNS = 256
 _YEAR_5138 = 1e11
 
 #: Monotonic clock that includes system suspend where possible, so that leases expire on time.
@@ -97,6 +101,7 @@ class LimitService:
         self._timer_s = math.inf
         self._failing_since_s = math.inf  # the start of the current run of failed renewals
         self._announcements: set[asyncio.Task[None]] = set()
+        self._known_runs: deque[str] = deque(maxlen=MAX_KNOWN_RUNS)
         self.on_wait: Callable[[], None] = lambda: None  # called when a request starts to wait for quota
         mesh.serve(Tickets, self._on_tickets)
 
@@ -196,11 +201,27 @@ class LimitService:
             await self.sync_clock()
         return found
 
-    async def catch_up(self) -> None:
-        """Wait briefly until this node knows the limits that were set before now, if there is a leader to ask."""
-        if self._mesh.state.freshness.level == "current":
-            with suppress(MeshError):
-                await self._mesh.state.barrier("linearizable", SYNC_S)
+    async def catch_up(self, run: str) -> None:
+        """At a run's first request, wait briefly for a budget that was set a moment ago, if there is a leader."""
+        if run not in self._known_runs:
+            if self._mesh.state.freshness.level == "current":
+                with suppress(MeshError):
+                    await self._mesh.state.barrier("linearizable", SYNC_S)
+            self._known_runs.append(run)
+
+    async def require_active(self, origin: Origin) -> None:
+        """Raise BudgetUsedUp if the run behind a request has ended, or NoLeader if that cannot be confirmed."""
+        if origin.inner_run:
+            await self.catch_up(origin.inner_run)
+            self._checkpoint.exclude(account_of_run(origin.inner_run))
+        if has_ended(self._mesh, origin):
+            try:
+                await self._mesh.state.barrier("linearizable", NO_LEADER_S)  # it may just have started or resumed
+            except MeshError:
+                raise self._no_leader() from None
+            if has_ended(self._mesh, origin):
+                message = f"run {origin.run} has ended, so it can spend nothing; resume it, or start a new run"
+                raise BudgetUsedUp(message, run_id=origin.run)
 
     def may_limit(self, accounts: Sequence[str]) -> bool:
         """Return whether this node knows of a limit, committed or not, that may apply to these accounts."""

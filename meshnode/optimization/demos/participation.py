@@ -16,6 +16,7 @@ from meshnode.errors import BudgetUsedUp, Closed, InvalidInput, Overloaded
 from meshnode.evaluation.results import Row
 from meshnode.evaluation.scheduler.code_view import view_for
 from meshnode.mesh import Caller, Mesh
+from meshnode.models.limits.run_budget import note_budget
 from meshnode.optimization.demos.journal import RoundJournal, SignedMessageLog
 from meshnode.optimization.demos.messages import Begin, EndRound, KeepRound, ValidatorStatus
 from meshnode.optimization.demos.progress import RoundProgressBoard
@@ -62,7 +63,7 @@ class Participation:
         """Resume the rounds that a restart has interrupted."""
         for spec in self._journal.unfinished():
             if spec.round_id not in self._validators:
-                self._join(spec)
+                self._join(spec, is_resumed=True)
 
     async def close(self) -> None:
         """Leave all rounds."""
@@ -79,13 +80,16 @@ class Participation:
             del self._rows[next(iter(self._rows))]
         return rows
 
-    def _join(self, spec: RoundSpec) -> None:
+    def _join(self, spec: RoundSpec, *, is_resumed: bool = False) -> None:
+        note_budget(self._mesh, spec.account, spec.has_budget)
         self._mesh.state.follow()
         with contextlib.suppress(OSError):  # only prevents resuming; signed messages are in another file
             self._journal.begin(spec)
         mesh = view_for(self._mesh, spec.code, [spec.program])
         validator = self._validators[spec.round_id] = self._make(mesh, spec, self._journal.signed_log(spec.round_id))
         validator.bench.evaluations.rows = self.rows_of(spec)
+        if is_resumed and spec.coordinator:  # the selection may have ended meanwhile
+            validator.is_wanted.clear()
         # Only the specification says who pays, even if the coordinator is this node.
         running = asyncio.create_task(validator.run(), name=f"demos {spec.round_id}", context=contextvars.Context())
         self._tasks.add(running)

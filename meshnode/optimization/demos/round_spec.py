@@ -36,7 +36,7 @@ class RoundSpec(msgspec.Struct, frozen=True):
     coordinator: the node id of the requester, without which the round stops.
     run: the selection's id, which its rounds share. account: the run, session or job that pays.
     examples: their number, with those for the test. inputs: the fields that identify one.
-    user, session, variables, code: see `RunTask`.
+    user, session, variables, code, has_budget: see `RunTask`.
     """
 
     round_id: str
@@ -60,3 +60,4 @@ class RoundSpec(msgspec.Struct, frozen=True):
     session: str = ""
     variables: bytes | None = None
     code: RunCode | None = None
+    has_budget: bool = False

@@ -81,7 +81,7 @@ class Validator:
     """Participates in one round until it is decided or loop time `end` is reached.
 
     Signed messages are persisted to, and recovered from, the given log. on_progress: the progress callback.
-    error: why it has left the round undecided.
+    error: why it has left the round undecided. is_wanted: if cleared, it does nothing until the next heartbeat.
     """
 
     def __init__(
@@ -102,6 +102,8 @@ class Validator:
         self._started = self._heartbeat_at = self._loop_time()
         self.end = self._started + task.deadline_s
         self.error: MeshError | None = None
+        self.is_wanted = asyncio.Event()
+        self.is_wanted.set()
         self._limit: asyncio.Timeout | None = None
         self._absent: set[str] = set()  # according to the coordinator
         self._gone: set[str] = set()  # validators known to have died or left
@@ -129,6 +131,7 @@ class Validator:
     def keep(self, absent: Iterable[str]) -> None:
         """Record a heartbeat of the coordinator."""
         self._heartbeat_at, self._absent = self._loop_time(), set(absent)
+        self.is_wanted.set()
 
     def leave(self, error: MeshError) -> None:
         """Cancel the program runs, and make `run` return."""
@@ -155,6 +158,7 @@ class Validator:
         watching = asyncio.get_running_loop().create_task(self._watch_members())
         try:
             async with asyncio.timeout_at(self.end) as self._limit:
+                await self.is_wanted.wait()
                 signed = await asyncio.to_thread(self._signed_log.read)
                 await self._wait(lambda: self.state is not None, self.end)
                 self._report_progress()

@@ -11,6 +11,7 @@ from typing import Any, TypeAlias
 import msgspec
 
 from meshnode.core.text.json_text import to_common_json
+from meshnode.programs.tasks.run_context import split_payer
 
 #: The request fields that affect a response.
 SAMPLING = frozenset({
@@ -131,6 +132,7 @@ def applying_cache_option(run_id: str, options: TaskOptions | None) -> Iterator[
     if options is None or options.cache:
         yield
         return
+    run_id, _ = split_payer(run_id)
     uncached_runs[run_id] += 1
     try:
         yield

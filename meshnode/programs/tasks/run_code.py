@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from contextvars import ContextVar
-
 import msgspec
 
 CODE = "code"  # the run setting that stores it
@@ -47,7 +45,3 @@ class RunCode(msgspec.Struct, frozen=True, omit_defaults=True):
         """The path of the app's file in the project, if the app is not a package."""
         module = self.app.rpartition(":")[0]
         return module if module.endswith(".py") else f"{module.replace('.', '/')}.py"
-
-
-#: The stored code of the detached run that executes in this context.
-stored_code: ContextVar[RunCode | None] = ContextVar("stored code", default=None)

@@ -1,6 +1,7 @@
 """Members offer more programs than a gossip record can name."""
 
 from meshnode import Config, CoreNode
+from meshnode.cluster.membership.release_info import PROTOCOL_LEVEL
 from meshnode.cluster.security.keyfile import KeyFile, make_key, save_keys
 from tests.support.internals import components_of
 from tests.support.waiting import until
@@ -16,7 +17,7 @@ async def test_peers_see_a_thousand_programs_and_each_change(tmp_path):
         assert set(names[-10:]) < set(membership.record(host.node_id).programs)  # all that an older release sees
         async with CoreNode(Config(name="b", port=0, key_file=key_file, seeds=[host.ready["gossip"]])) as peer:
             for seen in (host.members()[0], peer.members()[0]):
-                assert (seen.programs, seen.tags, seen.protocol_level) == (set(names), {"gpu": "yes"}, 1)
+                assert (seen.programs, seen.tags, seen.protocol_level) == (set(names), {"gpu": "yes"}, PROTOCOL_LEVEL)
             for offered in (names[:500], ["x" * 2000], ["qa"]):
                 membership.set_programs(offered)
                 await until(lambda offered=offered: peer.members()[0].programs == set(offered))
