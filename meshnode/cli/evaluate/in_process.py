@@ -20,6 +20,7 @@ from meshnode.cli.evaluate.execution import Examples, OnRow, ProgramClient
 from meshnode.cli.evaluate.progress import progress_bar
 from meshnode.cli.runs.resume_hint import with_resume_hint
 from meshnode.core.config.node import Config
+from meshnode.core.host.node_registry import running
 from meshnode.core.logs import configure_logs
 from meshnode.core.text.json_text import to_json
 from meshnode.detached.placement import can_run_code
@@ -48,12 +49,16 @@ class InProcessProgramClient(ProgramClient):
         self.config = config
         self._placement: dict[str, Any] = {"distributed": False} if runs_here else {}
         self._scan = cache(_scan)  # once for all variants
+        self._leaves_hosts_idle = False
 
     @classmethod
     def for_flags(cls, node: MeshConnection) -> InProcessProgramClient:
         """Return the client of an attached run. An app runs here, and uses the saved mesh for models and variables."""
         config = node.client_config() if node.app is None else node.optional_mesh_config(use_local_nodes=False)
-        return cls(config, runs_here=node.app is not None and not node.seeds and config.role == "client")
+        runs_here = node.app is not None and not node.seeds and config.role == "client"
+        client = cls(config, runs_here=runs_here)
+        client._leaves_hosts_idle = runs_here or (not config.seeds and not node.no_mesh and bool(running()))
+        return client
 
     @classmethod
     def for_detached_runs(cls, node: MeshConnection) -> InProcessProgramClient:
@@ -99,7 +104,9 @@ class InProcessProgramClient(ProgramClient):
             )
 
         with with_resume_hint(lambda: run_id), progress_bar(program) as show:
-            return run_on_temporary_node(self.config, work).summary()
+            result = run_on_temporary_node(self.config, work)
+        self._report_single_host()
+        return result.summary()
 
     def race(
         self,
@@ -132,7 +139,9 @@ class InProcessProgramClient(ProgramClient):
         run_ids: list[str] = []
         options = {**self._placement, **options, "on_progress": show, "on_run": run_ids.append}
         with with_resume_hint(lambda: run_ids[0] if run_ids else None):
-            return run_on_temporary_node(self.config, lambda node: node.optimize(program, examples, **options))
+            result = run_on_temporary_node(self.config, lambda node: node.optimize(program, examples, **options))
+        self._report_single_host()
+        return result
 
     def call(self, program: str, inputs: dict[str, Any], state: Any, timeout_s: float | None) -> Any:
         """Call `Node.programs.call`."""
@@ -172,6 +181,11 @@ class InProcessProgramClient(ProgramClient):
             except AppError as error:  # its packages may be installed only on the hosts
                 config, load_error = config.model_copy(update={"app": None}), error
         return run_on_temporary_node(config, submit)
+
+    def _report_single_host(self) -> None:
+        if self._leaves_hosts_idle:
+            self._leaves_hosts_idle = False  # once for all variants
+            print_status("with --app, this ran only on this machine; add --detach to spread it over the mesh's hosts")
 
     def _evaluate_options(self, options: dict[str, Any], keep: bool | None) -> dict[str, Any]:
         stored = {"keep": keep is not False, **({"runs": default_url()} if keep else {})}
