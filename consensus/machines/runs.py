@@ -49,8 +49,21 @@ def sweep_of(run_id: str) -> str:
     return sweep if number.isdecimal() and SWEEP_ID.fullmatch(sweep) else ""
 
 
+def member_number(run_id: str) -> int:
+    """Return a member's position in its sweep, from 1."""
+    return int(run_id.partition(".")[2])
+
+
+def member_id(sweep: str, number: int, total: int) -> str:
+    """Return the id of a member in a sweep of `total`."""
+    return f"{sweep}.{number:0{len(str(total))}}"
+
+
 class RunSpec(msgspec.Struct, array_like=True, frozen=True):
-    """The fixed description of a run. Options of unbounded size, such as program state, are stored with the inputs."""
+    """The fixed description of a run. Options of unbounded size, such as program state, are stored with the inputs.
+
+    total: its amount of work. For a member of a sweep, the number of members; 0 if an earlier release submitted it.
+    """
 
     kind: str
     program: str

@@ -27,7 +27,7 @@ from meshnode.detached.ownership import Execute, RunOwnership
 from meshnode.detached.placement import Placement
 from meshnode.detached.redundancy import Redundancy
 from meshnode.detached.shipment import Shipment, Uploads
-from meshnode.detached.status import POLL_S, node_name, poll_owner, status_of
+from meshnode.detached.status import POLL_S, catch_up, node_name, outage_error, poll_owner, status_of
 from meshnode.detached.status import RunStatus as RunStatus
 from meshnode.detached.stored_status import STATUS_PART, StoredStatus, status_in
 from meshnode.detached.submission import Submitter
@@ -108,19 +108,18 @@ class DetachedRuns:
 
         "last" is the caller's own newest run, or else anybody's.
         """
-        records, user = await self._records(may_lag=False), current_user()
+        is_current = await catch_up(self._mesh)
+        records, user = self._records(), current_user()
         own = [one for one in records if user_in(one.spec.by) == user] if run == LAST and user else []
         for record in own or records:
             if run and run in (record.run_id, record.spec.name, LAST):
                 if run == LAST and not own and record.spec.by and current_actor().name.startswith("unix:"):
                     log.warning(f"you have no run, so 'last' is run {record.run_id} of {record.spec.by}")
                 return self._handle(record.run_id, record.spec.kind)
-        await self._mesh.state.synced()
+        if not is_current:
+            raise outage_error(self._mesh, run)
         newest = ", ".join(record.run_id for record in records[:5]) or "none yet"
-        raise InvalidInput(
-            f"this mesh has no detached run {run!r}; the newest: {newest}; to continue an attached run or retry its "
-            "failed rows, repeat its command with --resume RUN"
-        )
+        raise InvalidInput(f"this mesh has no detached run {run!r}; the newest: {newest}; see `meshnode runs list`")
 
     def handle_of(self, record: RunRecord) -> RunHandle:
         """Return the handle of a record."""
@@ -131,7 +130,9 @@ class DetachedRuns:
 
         limit: only this many, preferring the oldest unfinished runs, and then the newest of the others.
         """
-        records = await self._records()
+        with suppress(NoLeader):  # the last known state is still useful
+            await self._mesh.state.barrier("linearizable", POLL_S)
+        records = self._records()
         if limit is not None:
             unfinished = [one for one in reversed(records) if one.status in UNFINISHED]
             unfinished.sort(key=lambda one: one.status not in ACTIVE)
@@ -157,13 +158,7 @@ class DetachedRuns:
         await handle._wake_owner()
         return handle
 
-    async def _records(self, *, may_lag: bool = True) -> Sequence[RunRecord]:
-        try:
-            await self._mesh.state.barrier("linearizable", POLL_S)
-        except NoLeader:  # the last known state is still useful
-            # A leader that is only slow would commit a cancellation of the wrong "last" run.
-            if not may_lag and self._mesh.state.freshness.level == "current":
-                await self._mesh.state.barrier("linearizable")
+    def _records(self) -> Sequence[RunRecord]:
         if not (freshness := self._mesh.state.freshness).is_known:
             raise freshness.error()
         return [record for record in self._mesh.state.machine.runs if record.status != "deleted"][::-1]

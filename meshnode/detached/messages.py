@@ -87,6 +87,15 @@ class AbortUpload(Request[bool], array_like=True, frozen=True):
     run_id: str
 
 
+class PollSubmitter(Request[bool], array_like=True, frozen=True):
+    """Requests whether a node is submitting this run or sweep."""
+
+    command: ClassVar[str] = "mesh.detached.submitting"
+    reply: ClassVar[Any] = bool
+
+    run_id: str
+
+
 class LiveProgress(msgspec.Struct):
     """The latest progress of a run, as reported by its owner.
 

@@ -6,9 +6,9 @@ from typing import Any
 
 import msgspec
 
-from consensus.machines.runs import ACTIVE, UNFINISHED, RunRecord, Status
+from consensus.machines.runs import ACTIVE, UNFINISHED, RunRecord, Status, sweep_of
 from meshnode.detached.messages import LiveProgress, PollOwner
-from meshnode.errors import MeshError
+from meshnode.errors import MeshError, NoLeader
 from meshnode.evaluation.request_rows import KIND as JOB
 from meshnode.evaluation.results import Spent
 from meshnode.mesh import Mesh
@@ -60,6 +60,27 @@ class RunStatus(msgspec.Struct, frozen=True, kw_only=True):
         return f"{self.done:,} of {self.total:,} {UNITS.get(self.kind, '')}".rstrip()
 
 
+async def catch_up(mesh: Mesh) -> bool:
+    """Bring this node's records up to date. Return False in an outage, when the last known ones are still useful.
+
+    A leader that is only slow is waited for, because it would commit a cancellation of the wrong "last" run. Raises
+    NoLeader if it stays silent.
+    """
+    try:
+        await mesh.state.barrier("linearizable", POLL_S)
+    except NoLeader:
+        if mesh.state.freshness.level != "current":
+            return False
+        await mesh.state.barrier("linearizable")
+    return True
+
+
+def outage_error(mesh: Mesh, run: str) -> NoLeader:
+    """Return the error for a run that is not among the last known records."""
+    problem = mesh.state.freshness.problem or "it had no leader a moment ago"
+    return NoLeader(f"this node cannot tell whether {run!r} exists: {problem}; retry, or see `meshnode status`")
+
+
 async def poll_owner(mesh: Mesh, record: RunRecord) -> LiveProgress | MeshError | None:
     """Return the owner's progress, None if it is not working on the run, or the error if it is unreachable."""
     is_alive = any(one.node_id == record.owner and one.state == "alive" for one in mesh.members())
@@ -100,7 +121,7 @@ def status_of(
         created=spec.created_ms / 1000,
         by=spec.by,
         done=known.done,
-        total=spec.total,
+        total=0 if sweep_of(record.run_id) else spec.total,
         score=known.score,
         budget=record.budget,
         spent_usd=known.spent_usd if spent is None else spent.usd,

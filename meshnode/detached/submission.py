@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
-from contextlib import suppress
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from copy import copy as shallow_copy
 from functools import partial
 from typing import Any
 
@@ -13,17 +14,18 @@ from msgspec import to_builtins
 from msgspec.structs import replace
 
 from consensus.machines.runs import ControlRun, Copy, CreateRun, CreateSweepMember, RunSpec, sweep_of
-from meshnode.core.fan_out import request_all
+from meshnode.core.fan_out import alive_peers, request_all
 from meshnode.core.serialization import pack, unpack
 from meshnode.core.text.json_text import to_json
 from meshnode.core.text.suggestions import did_you_mean
 from meshnode.detached import inputs
 from meshnode.detached.execution import Engine
-from meshnode.detached.messages import AbortUpload, ShareRows, WriteCopy
+from meshnode.detached.messages import AbortUpload, PollSubmitter, ShareRows, WriteCopy
 from meshnode.detached.notifications import webhook_part
 from meshnode.detached.placement import FORMAT, Placement
 from meshnode.detached.reused_rows import Destination, RowSource, reuse_rows
 from meshnode.detached.shipment import SHIPS_CODE, Shipment
+from meshnode.detached.status import POLL_S
 from meshnode.detached.transfer import write_copy
 from meshnode.errors import InvalidInput, MeshError, OutcomeUnknown, StorageError, UnknownMethod, Unreachable
 from meshnode.evaluation.coordinator import Settings
@@ -67,16 +69,39 @@ class Submitter:
     with a copy may take the run over.
     """
 
-    def __init__(self, mesh: Mesh, engine: Engine, placement: Placement, shipment: Shipment | None = None) -> None:
+    def __init__(self, mesh: Mesh, engine: Engine, placement: Placement) -> None:
         self._mesh = mesh
-        self._shipment = shipment
+        self._shipment: Shipment | None = None
         self._engine = engine
         self._placement = placement
+        self._in_flight: set[str] = set()
+        mesh.serve(PollSubmitter, lambda message, _caller: message.run_id in self._in_flight)
 
     def shipping(self, shipment: Shipment, program: str) -> Submitter:
         """Return a submitter of runs that bring this project."""
-        view = view_for(self._mesh, shipment.code, [program])
-        return Submitter(view, self._engine, self._placement.for_code({}), shipment)
+        submitter = shallow_copy(self)  # shares the submissions in flight
+        submitter._mesh, submitter._shipment = view_for(self._mesh, shipment.code, [program]), shipment
+        submitter._placement = self._placement.for_code({})
+        return submitter
+
+    @contextmanager
+    def in_flight(self, run_id: str) -> Iterator[None]:
+        """Mark a run or a sweep as being submitted by this node, so that no node takes it for interrupted."""
+        self._in_flight.add(run_id)
+        try:
+            yield
+        finally:
+            self._in_flight.discard(run_id)
+
+    async def is_in_flight(self, run_id: str) -> bool:
+        """Return whether any member that responds is submitting this run or sweep."""
+        polled = await request_all(self._mesh, alive_peers(self._mesh), PollSubmitter(run_id), timeout_s=POLL_S)
+        return any(polled.replies.values())
+
+    async def discard(self, run_id: str) -> None:
+        """Delete the copies of a run that has no record and is not in flight, on the nodes that respond."""
+        nodes = (one.node_id for one in self._placement.candidates())
+        await request_all(self._mesh, nodes, AbortUpload(run_id), timeout_s=ABORT_S)
 
     async def evaluate(self, program: str, examples: Examples, given: Mapping[str, Any]) -> str:
         """Submit an evaluation. Returns its id once its inputs and record are durable."""
@@ -173,17 +198,19 @@ class Submitter:
         copies = list(await self._choose_copies((placement or self._placement).preferring(holders)))
         is_proposed = False
         try:
-            await self._upload(run.run_id, copies, replace(await anext(deltas, Delta()), run=run, creates=True))
-            async for delta in deltas:
-                await self._upload(run.run_id, copies, delta)
-            if webhook is not None:
-                await self._upload(run.run_id, copies, Delta(parts=[webhook]))
-            if reused is not None:
-                await reuse_rows(run, reused, [self._destination(run.run_id, one, reused, holders) for one in copies])
-            spec = spec if total is None else replace(spec, total=total())
-            is_proposed = True
-            create = CreateSweepMember if sweep_of(run.run_id) else CreateRun
-            await self._mesh.state.propose(create(run.run_id, spec, tuple(copies), budget_usd))
+            with self.in_flight(run.run_id):
+                await self._upload(run.run_id, copies, replace(await anext(deltas, Delta()), run=run, creates=True))
+                async for delta in deltas:
+                    await self._upload(run.run_id, copies, delta)
+                if webhook is not None:
+                    await self._upload(run.run_id, copies, Delta(parts=[webhook]))
+                if reused is not None:
+                    destinations = [self._destination(run.run_id, one, reused, holders) for one in copies]
+                    await reuse_rows(run, reused, destinations)
+                spec = spec if total is None else replace(spec, total=total())
+                is_proposed = True
+                create = CreateSweepMember if sweep_of(run.run_id) else CreateRun
+                await self._mesh.state.propose(create(run.run_id, spec, tuple(copies), budget_usd))
         except BaseException as error:
             if is_proposed and isinstance(error, OutcomeUnknown):
                 raise OutcomeUnknown(f"{error}; check with `meshnode runs status {run.run_id}`") from None

@@ -28,12 +28,12 @@ async def spent_on(mesh: Mesh, run_id: str, *, is_exact: bool = True) -> Spent |
     return (await spent_by_run(mesh, run_id, is_exact=is_exact)).get(run_id)
 
 
-async def spent_by_run(mesh: Mesh, only: str = "", *, is_exact: bool = True) -> dict[str, Spent]:
-    """Return the known spending by run id: of one run, or else of the costliest ones.
+async def spent_by_run(mesh: Mesh, only: str = "", *, prefix: str = "", is_exact: bool = True) -> dict[str, Spent]:
+    """Return the known spending by run id: of one run, or else of the costliest ones whose ids have this prefix.
 
     is_exact: ask every node, as a final result needs. Repeated reports must not; see `spend_report`.
     """
-    query = spend_records.GetSpend("run", only=only)
+    query = spend_records.GetSpend("run", only=only, prefix=prefix)
     try:
         sums = await (_exact_spend(mesh, query) if is_exact else spend_report(mesh, query, POLL_S))
     except MeshError:

@@ -16,7 +16,7 @@ from typing import Unpack
 import msgspec
 import structlog
 
-from consensus.machines.runs import SWEEP_ID, Copy, RunRecord, RunSpec, sweep_of
+from consensus.machines.runs import SWEEP_ID, Copy, RunRecord, RunSpec, member_id, sweep_of
 from meshnode.cluster.security.keyfile import KeyFile, make_key
 from meshnode.cluster.security.keyring import KeyRing
 from meshnode.core.audit import audit, current_actor
@@ -28,8 +28,8 @@ from meshnode.detached.messages import LiveProgress
 from meshnode.detached.notifications import webhook_part
 from meshnode.detached.placement import Placement, can_run_code
 from meshnode.detached.reused_rows import Destination, RowSource, reuse_rows
-from meshnode.detached.status import POLL_S
-from meshnode.errors import Closed, InvalidInput, MeshError, NoLeader, StorageError, Unreachable
+from meshnode.detached.status import catch_up, outage_error
+from meshnode.errors import Closed, InvalidInput, MeshError, StorageError, Unreachable
 from meshnode.evaluation.run_writer import user_at_host
 from meshnode.jobs import parts
 from meshnode.jobs.execution import Execution, Site
@@ -46,6 +46,7 @@ from meshnode.jobs.replay.shared_attempt import decision_parts
 from meshnode.jobs.request import JobOptions, JobRequest, Package, package
 from meshnode.jobs.sweeps import grid
 from meshnode.jobs.sweeps.handle import SweepHandle, remove_ended_budgets
+from meshnode.jobs.sweeps.reports import serve_reports
 from meshnode.jobs.terms import prices_part
 from meshnode.jobs.workspace import remove_leftovers
 from meshnode.mesh import Mesh
@@ -69,6 +70,7 @@ class Jobs:
         self._site = site
         self._accepts = slots > 0
         self.host = JobHost(mesh, detached.placement.for_code({}), site, slots)
+        serve_reports(mesh, detached)
         detached.register(KIND, self.host.execute, JobHandle)
 
     async def submit(
@@ -118,7 +120,7 @@ class Jobs:
             await commit_budget(self._mesh, sweep.id, request.budget_usd, 0.0)
         jobs: list[JobHandle] = []
         try:
-            with tempfile.TemporaryFile() as spool:
+            with self._detached.submitter.in_flight(sweep.id), tempfile.TemporaryFile() as spool:
                 async for data in content:
                     await asyncio.to_thread(spool.write, data)
                     if spool.tell() > request.project.size:  # which the first member reports
@@ -128,9 +130,9 @@ class Jobs:
                         raise MeshError(f"{sweep.id} was cancelled during its submission")
                     spool.seek(0)
                     files = read_in_thread(iter(partial(spool.read, 1 << 20), b""))
-                    run_id = f"{sweep.id}.{at + 1:0{len(str(len(members)))}}"
+                    run_id = member_id(sweep.id, at + 1, len(members))
                     reusing = msgspec.structs.replace(member, reuse=reused.get(at))
-                    jobs.append(await self._submit(reusing, files, run_id, values))
+                    jobs.append(await self._submit(reusing, files, run_id, values, len(members)))
         except BaseException as error:
             with suppress(MeshError):
                 await asyncio.shield(sweep.cancel())
@@ -140,15 +142,18 @@ class Jobs:
         return sweep
 
     async def get_sweep(self, sweep: str) -> SweepHandle:
-        """Return the handle for a sweep's id or name, for one of its members, or for "last". Raises InvalidInput."""
-        if SWEEP_ID.fullmatch(sweep_id := sweep):
-            with suppress(NoLeader):  # the last known state is still useful
-                await self._mesh.state.barrier("linearizable", POLL_S)
-        else:
-            sweep_id = sweep_of((await self._detached.get(sweep)).id)
-        if not sweep_id or not (handle := SweepHandle(self._mesh, self._detached, sweep_id)).jobs:
-            raise InvalidInput(f"{sweep!r} is not a sweep of this mesh; `meshnode runs status` lists the runs")
-        return handle
+        """Return the handle for a sweep's id or name, for one of its members, or for "last".
+
+        Raises InvalidInput or NoLeader.
+        """
+        is_id = SWEEP_ID.fullmatch(sweep) is not None
+        sweep_id = sweep if is_id else sweep_of((await self._detached.get(sweep)).id)
+        is_current = not is_id or await catch_up(self._mesh)
+        if sweep_id and (handle := SweepHandle(self._mesh, self._detached, sweep_id)).jobs:
+            return handle
+        if not is_current:
+            raise outage_error(self._mesh, sweep)
+        raise InvalidInput(f"{sweep!r} is not a sweep of this mesh; `meshnode runs status` lists the runs")
 
     async def _package(
         self, command: str | Sequence[str], folder: str | os.PathLike[str] | None, options: Mapping[str, object]
@@ -192,7 +197,12 @@ class Jobs:
         return placement, keys
 
     async def _submit(
-        self, request: JobRequest, content: AsyncIterable[bytes], run_id: str = "", values: grid.Values | None = None
+        self,
+        request: JobRequest,
+        content: AsyncIterable[bytes],
+        run_id: str = "",
+        values: grid.Values | None = None,
+        members: int = 0,
     ) -> JobHandle:
         webhook = None if request.notify is None else webhook_part(request.notify)
         placement, keys = self._placement_for(request)
@@ -201,7 +211,8 @@ class Jobs:
         is_from_python = current_actor().name.startswith("unix:")  # the command line has its own warning
         if is_from_python and earlier is not None and earlier.budget and request.budget_usd is None:
             log.warning("the job has no budget, unlike the one that it reuses", run=run.run_id, reused=earlier.run_id)
-        spec = RunSpec(KIND, request.title, "", 0, request.name or "", int(run.created * 1000), run.settings["by"])
+        created_ms = int(run.created * 1000)
+        spec = RunSpec(KIND, request.title, "", members, request.name or "", created_ms, run.settings["by"])
         deltas = _deltas(run, request, content, reused, keys, values)
         await self._detached.submitter.commit(
             run,

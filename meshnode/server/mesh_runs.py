@@ -6,25 +6,29 @@ import asyncio
 from collections.abc import Collection, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from typing import Any, ClassVar, Literal
+from typing import Any, ClassVar, Literal, TypeAlias
 
 import msgspec
 
 from consensus.machines.runs import RunRecord
 from meshnode.core.audit import current_user
 from meshnode.core.fan_out import request_all
+from meshnode.detached.status import catch_up
 from meshnode.errors import InvalidInput, MeshError, Unreachable
 from meshnode.mesh import Request
 from meshnode.server.node_protocol import ServedNode
 from meshnode.server.responses import to_json
 from meshnode.storage.remote import RemoteRuns
 from meshnode.storage.run_liveness import MESH_STATUS
-from meshnode.storage.runs import LAST, NAME, is_generated_id, user_in
+from meshnode.storage.runs import LAST, MESH, NAME, Run, is_generated_id, user_in
 
 QUERY_TIMEOUT_S = 30.0
 LIST_S = 2.0  # a node that takes longer is left out of the list
 LOCATE_S = 10.0
 MAX_LOCATIONS = 256
+
+#: "upload": what an interrupted submission has left in the run stores.
+Form: TypeAlias = Literal["attached", "detached", "upload"]
 
 
 class QueryRuns(Request[bytes], array_like=True, frozen=True):
@@ -170,6 +174,33 @@ class MeshRuns:
         if (record := (await self._records()).get(run)) is not None and record.status == "deleted":
             raise InvalidInput(f"run {run} was deleted; `meshnode runs list` shows the others")
         return run, record
+
+    async def identify(self, name: str) -> tuple[str, RunRecord | None, Form | None]:
+        """Like `resolve`, with the run's form, or None if no reachable node has it."""
+        is_current = await catch_up(self._mesh)
+        run_id, record = await self.resolve(name)
+        if record is not None:
+            return run_id, record, "detached"
+        try:
+            run = msgspec.json.decode(await self._query_any("records", {"run": run_id}, ""), type=Run)
+        except (InvalidInput, Unreachable):
+            return run_id, None, None
+        if not run.settings.get("detached") or run.settings.get(MESH) != self._node.ready["mesh_id"]:
+            return run_id, None, "attached"  # of another mesh's run, too, only the stored copy is known here
+        if not is_current or await self._node.detached.submitter.is_in_flight(run_id):
+            return run_id, None, "detached"
+        await self._mesh.state.barrier("linearizable")  # its submission may have just ended
+        if (record := self._mesh.state.machine.runs.get(run_id)) is not None:
+            return run_id, record, "detached"
+        return run_id, None, "upload" if run.state == "running" else "attached"  # an ended run has lost its record
+
+    async def discard_upload(self, name: str) -> str:
+        """Delete the copies of an interrupted submission, and return its id. Raises InvalidInput for any other run."""
+        run_id, _, form = await self.identify(name)
+        if form != "upload":
+            raise InvalidInput(f"run {run_id} is not a broken upload; see `meshnode runs status {run_id}`")
+        await self._node.detached.submitter.discard(run_id)
+        return run_id
 
     async def _query_any(self, query: str, params: Mapping[str, str], hint: str) -> bytes:
         """Try the likely nodes, then search the mesh."""

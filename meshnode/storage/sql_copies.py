@@ -7,8 +7,9 @@ the database. That ends with `sql_chunks`.
 from __future__ import annotations
 
 import secrets
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import partial
+from typing import TypeVar
 
 import msgspec
 import sqlalchemy as sa
@@ -18,7 +19,9 @@ from meshnode.errors import StorageError
 from meshnode.storage import shared_rows, sql, sql_chunks
 from meshnode.storage.chunking import DamagedValue
 from meshnode.storage.copies import PRUNED, Delta, Part, Section, StoreInfo
-from meshnode.storage.runs import MAX_INDEX, Finished, one_per_index, page_indexes
+from meshnode.storage.runs import MAX_INDEX, Checkpoint, Finished, one_per_index, page_indexes
+
+T = TypeVar("T")
 
 _identity = sa.Table("meshnode_store", sa.MetaData(), sa.Column("id", sa.String(32), primary_key=True))
 _ADVANCE_FENCE = sa.text("UPDATE meshnode_fences SET fence = :token WHERE run_id = :run AND fence <= :token")
@@ -146,6 +149,33 @@ class SqlCopies(sql.SqlRuns):
         if section == "parts":
             return Delta(parts=self._run(partial(self._read_parts, run_id, after, max_parts)))
         return Delta(rows=self.load_page(run_id, after, MAX_INDEX, None))
+
+    def summarize(
+        self,
+        run_ids: Sequence[str],
+        numbers: Sequence[int],
+        summary: Callable[[Mapping[int, bytes], Checkpoint | None], T],
+    ) -> dict[str, T]:
+        """Apply `summary` to some parts and the last checkpoint of each of a few hundred runs that has those parts."""
+        parts, checkpoints = sql._parts.c, sql._checkpoints.c
+
+        def summarize(connection: Connection) -> dict[str, T]:
+            found: dict[str, dict[int, bytes]] = {}
+            query = sa.select(parts.run_id, parts.number, parts.data).with_for_update(read=True)
+            for run_id, number, data in connection.execute(
+                query.where(parts.run_id.in_(run_ids), parts.number.in_(numbers))
+            ):
+                found.setdefault(run_id, {})[number] = bytes(data)
+            states = sa.select(checkpoints.run_id, checkpoints.step, checkpoints.state).order_by(checkpoints.step)
+            rows = connection.execute(states.where(checkpoints.run_id.in_(run_ids)))
+            last = {run_id: Checkpoint(step, bytes(state)) for run_id, step, state in rows}
+            return {
+                run_id: summary(stored | sql_chunks.unpack(connection, run_id, "parts", stored), last.get(run_id))
+                for run_id, stored in found.items()
+                if len(stored) == len(numbers)
+            }
+
+        return self._run(summarize)
 
     def _read_parts(self, run_id: str, after: int, limit: int, connection: Connection) -> list[Part]:
         self._find(connection, run_id)

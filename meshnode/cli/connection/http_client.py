@@ -23,38 +23,12 @@ SILENCE_TIMEOUT_S = 60.0  # for streams; the node sends a line every two seconds
 UPLOAD_S = 3600.0  # the node responds only once it has all the data
 _JSON = {"Content-Type": "application/json"}
 
-#: Mesh-wide routes, which any member can serve. All other routes are specific to one node.
-MESH_WIDE_ROUTES = frozenset(
-    {
-        "/advice",
-        "/app",
-        "/app/push",
-        "/app/rollback",
-        "/backup",
-        "/demos",
-        "/ecosystems",
-        "/ecosystems/restart",
-        "/evaluate",
-        "/event",
-        "/events",
-        "/invitations",
-        "/invitations/revoke",
-        "/members",
-        "/models",
-        "/models/keys",
-        "/models/keys/revoke",
-        "/models/limits",
-        "/models/spent",
-        "/programs",
-        "/query",
-        "/raft",
-        "/security/revoke",
-        "/security/rotate",
-        "/tap",
-        "/variables",
-    }
+#: The routes that concern the node that serves them. All others are mesh-wide, so any member can serve them.
+NODE_ROUTES = frozenset(
+    {"/call", "/config", "/health", "/healthz", "/leave", "/metrics", "/readyz", "/reload", "/status", "/tools"}
+    | {"/models/check", "/models/keys/shared", "/models/reload", "/security", "/security/reload"}
+    | {"/sign-in", "/sign-in/link", "/sign-out"}
 )
-MESH_WIDE_PREFIXES = ("/variables/", "/detached-runs", "/jobs", "/programs/", "/data/runs")
 
 
 def program_path(program: str) -> str:
@@ -164,9 +138,7 @@ def _resolve_node(target: NodeTarget, path: str) -> LocalNode:
     if isinstance(target, LocalNode):
         return target
     connection = target if isinstance(target, MeshConnection) else MeshConnection(target)
-    path = path.partition("?")[0]
-    is_mesh_wide = path in MESH_WIDE_ROUTES or path.startswith(MESH_WIDE_PREFIXES)
-    return connection.any_node() if is_mesh_wide else connection.own_node()
+    return connection.own_node() if path.partition("?")[0] in NODE_ROUTES else connection.any_node()
 
 
 @cache

@@ -21,9 +21,9 @@ from meshnode.cli.connection.flags import mesh_options, no_mesh_option
 from meshnode.cli.connection.http_client import UPLOAD_S, get, post_lines
 from meshnode.cli.connection.mesh_connection import MeshConnection
 from meshnode.cli.jobs.output import follow_log, print_local_log, wait_for_job
-from meshnode.cli.jobs.sweeps import print_sweep, sweep_named, wait_for_sweep
-from meshnode.cli.runs.control import attached_run
+from meshnode.cli.jobs.sweeps import print_sweep, wait_for_sweep
 from meshnode.cli.runs.detached import notify_option, print_run_status
+from meshnode.cli.runs.lookup import NotOneRun, resolve
 from meshnode.cli.setup.node_log import print_node_log
 from meshnode.errors import AppError, MeshError
 
@@ -151,13 +151,13 @@ def logs(run: str | None, follow: bool, node: MeshConnection) -> None:
             raise click.UsageError("a node's log can be read only on its own machine; for a job's output, give RUN")
         print_node_log(follow=follow)
         return
-    if sweep := sweep_named(run, node):
-        raise click.UsageError(f"{run!r} is a sweep; give one of the runs that `meshnode runs status {sweep}` lists")
-    if (attached := attached_run(run, node)) is not None:
-        print_local_log(attached)
-        return
     try:
-        follow_log(run, node, follow=follow)
+        if (target := resolve(run, node)).form == "sweep":
+            raise NotOneRun(run, target.run)
+        if target.form == "attached":
+            print_local_log(run := target.run)
+        else:
+            follow_log(target.run, node, follow=follow)
     except MeshError as error:
         try:
             print_local_log(run)  # a job that ran with --here
@@ -251,10 +251,11 @@ def _report_budget(packed: Package, node: MeshConnection | None) -> None:
     budget, reuse = packed.request.budget_usd, packed.request.reuse
     what = "sweep" if packed.request.each else "job"
     dropped = None if reuse is None else f"the budget of the earlier {what}, if it had one"
-    if what == "job" and reuse is not None and node is not None and attached_run(reuse, node) is None:
-        with suppress(MeshError):  # it ran here, or the submission reports the problem
-            earlier = get(node, f"/detached-runs/{quote(reuse, safe='', errors='replace')}")
-            dropped = earlier["budget"] and f"the budget of job {earlier['run']}, {earlier['budget']:g} USD"
+    if what == "job" and reuse is not None and node is not None:
+        with suppress(MeshError):  # the submission reports the problem
+            if (target := resolve(reuse, node)).form == "detached":
+                earlier = get(node, f"/detached-runs/{quote(target.run, errors='replace')}")
+                dropped = earlier["budget"] and f"the budget of job {earlier['run']}, {earlier['budget']:g} USD"
     if budget is not None:
         print_status(f"the {what}'s budget is {budget:g} USD")
     elif dropped:

@@ -1,59 +1,26 @@
-"""Prints, waits for and controls a sweep."""
+"""Prints and waits for a sweep."""
 
 from __future__ import annotations
 
-import functools
-from collections.abc import Callable
-from contextlib import suppress
 from pathlib import Path
 from typing import Any
-from urllib.parse import quote
 
 import click
 
 from meshnode.cli.common.output import brief, print_json, print_pairs, print_status, print_table
-from meshnode.cli.connection.http_client import UPLOAD_S, get, post
+from meshnode.cli.connection.http_client import UPLOAD_S, get
 from meshnode.cli.connection.mesh_connection import MeshConnection
 from meshnode.cli.jobs.output import get_with_retries, save_results
 from meshnode.cli.runs.detached import format_run_spend
-from meshnode.cli.runs.lookup import name_owner
 from meshnode.core.text.money import dollars
 from meshnode.errors import MeshError
 
 MAX_REASONS = 10
 
 
-def sweep_named(run: str, node: MeshConnection) -> str:
-    """Return the id of the sweep that an id, a name or "last" means, or "". A member's id means only that job."""
-    from consensus.machines.runs import SWEEP_ID, sweep_of
-
-    if SWEEP_ID.fullmatch(run):
-        return run
-    with suppress(MeshError):  # an earlier release, or a problem that the next request reports
-        if (found := get(node, f"/data/runs/{quote(run, safe='', errors='replace')}/resolve"))["run"] != run:
-            name_owner(run, sweep_of(found["run"]) or found["run"], found.get("by"))
-            return sweep_of(found["run"])
-    return ""
-
-
-def also_for_sweeps(command: Callable[..., None]) -> Callable[..., None]:
-    """Make a command of `runs` apply to all members if its RUN is a sweep."""
-
-    @functools.wraps(command)
-    def dispatch(run: str | None, node: MeshConnection, as_json: bool, **options: Any) -> None:
-        if not (sweep := run and sweep_named(run, node)):
-            command(run=run, node=node, as_json=as_json, **options)
-        elif given := [name for name in ("junit", "fail_under", "retry_failed") if options.get(name)]:
-            raise click.BadParameter("does not apply to a sweep", param_hint=f"--{given[0].replace('_', '-')}")
-        elif (action := command.__name__) == "wait":
-            wait_for_sweep(sweep, node, options["out"], as_json=as_json)
-        elif action == "status":
-            print_sweep(get(node, f"/sweeps/{sweep}", timeout_s=UPLOAD_S), as_json=as_json)
-        else:
-            body = {"budget_usd": options["budget"], "prices": options["prices"]} if action == "resume" else None
-            print_sweep(post(node, f"/sweeps/{sweep}/{action}", body, timeout_s=UPLOAD_S), as_json=as_json)
-
-    return dispatch
+def get_sweep(sweep: str, node: MeshConnection) -> Any:
+    """Return a sweep's table."""
+    return get(node, f"/sweeps/{sweep}", timeout_s=UPLOAD_S)
 
 
 def print_sweep(table: dict[str, Any], *, as_json: bool) -> None:
@@ -61,7 +28,8 @@ def print_sweep(table: dict[str, Any], *, as_json: bool) -> None:
     if as_json:
         print_json(table)
         return
-    pairs = {"sweep": table["run"], "name": table["name"], "status": table["status"], "spent": format_run_spend(table)}
+    pairs = {"sweep": table["run"], **{name: table.get(name) for name in ("name", "status", "reason")}}
+    pairs["spent"] = format_run_spend(table)
     print_pairs({name: value for name, value in pairs.items() if value})
     rows = [
         (
@@ -93,13 +61,14 @@ def wait_for_sweep(sweep: str, node: MeshConnection, out: Path | None, *, as_jso
             ended = f"{counts['members'] - counts['active']} of {counts['members']} jobs have ended"
             print_status("; ".join(filter(None, (ended, counts["reason"]))))
         shown = counts
-    print_sweep(table := get(node, f"/sweeps/{sweep}", timeout_s=UPLOAD_S), as_json=as_json)
+    print_sweep(table := get_sweep(sweep, node), as_json=as_json)
     is_saved = out is None or _save(table, node, out)
-    if left := sum(one["status"] != "done" for one in table["members"]):
+    missing = table.get("missing", 0)  # an earlier release does not know
+    if left := missing + sum(one["status"] != "done" for one in table["members"]):
         advice = f"`meshnode logs RUN` has a job's output, and `meshnode submit --reuse {sweep} …` keeps the responses"
-        if table["status"] == "paused":
+        if table["status"] == "paused" and not missing:
             advice = f"continue with `meshnode runs resume {sweep}`, and --budget-usd for a new total"
-        print_status(f"error: {left} of {len(table['members'])} jobs did not succeed; {advice}")
+        print_status(f"error: {left} of {len(table['members']) + missing} jobs did not succeed; {advice}")
     if left or not is_saved:
         click.get_current_context().exit(1)
 

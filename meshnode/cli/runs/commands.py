@@ -16,10 +16,12 @@ from meshnode.cli.common.options import json_option, runs_option
 from meshnode.cli.common.output import CELL, brief, print_json, print_pairs, print_status, print_table, print_text
 from meshnode.cli.common.plot import plot
 from meshnode.cli.connection.flags import mesh_options
+from meshnode.cli.connection.http_client import post
 from meshnode.cli.connection.mesh_connection import MeshConnection
+from meshnode.cli.jobs.sweeps import get_sweep, print_sweep
 from meshnode.cli.optimize.report import held_out_pairs, print_trials
 from meshnode.cli.runs import control as run_control
-from meshnode.cli.runs.lookup import detached_statuses, load_run, newest_runs
+from meshnode.cli.runs.lookup import NotOneRun, broken_uploads, detached_statuses, load_run, newest_runs
 from meshnode.cli.runs.rescore import rescore
 from meshnode.core.host.saved_mesh import load_saved_mesh
 from meshnode.core.text.money import amount
@@ -97,8 +99,16 @@ def show(
 
     from meshnode.storage.run_liveness import resume_hint
 
-    with load_run(run, url, node) as stored:
-        if rows or failed or worst is not None:
+    shows_rows = rows or failed or worst is not None
+    try:
+        stored = load_run(run, url, node)
+    except NotOneRun as error:
+        if shows_rows or url is not None:
+            raise
+        print_sweep(get_sweep(error.sweep, node), as_json=as_json)
+        return
+    with stored:
+        if shows_rows:
             from meshnode.cli.runs.rows import print_requests, print_rows
 
             none = "no row failed" if failed else "no rows are stored"
@@ -206,8 +216,16 @@ def prune(older_than: float | None, max_size: str | None, dry_run: bool, url: st
         raise click.BadParameter(f"{max_size!r} is not a size; write 500MB or 2GiB", param_hint="--max-size") from None
     age_s = None if older_than is None else older_than * 24 * 3600
     with _store(url) as store:
-        deleted = forget(store, older_than_s=age_s, max_bytes=most, dry=dry_run, statuses=detached_statuses())
+        statuses = detached_statuses()
+        uploads = broken_uploads(store, statuses)
+        statuses |= dict.fromkeys(uploads, "failed")
+        deleted = forget(store, older_than_s=age_s, max_bytes=most, dry=True, statuses=statuses)
         if not dry_run:
+            for run, _ in deleted:
+                if run.run_id in uploads:  # it has no record through which its other copy would be deleted
+                    post(uploads[run.run_id], f"/data/runs/{run.run_id}/discard")
+                else:
+                    store.delete_run(run.run_id)
             store.shrink()
     if as_json:
         print_json([{**_plain(run), "bytes": size} for run, size in deleted])

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import time
 from collections.abc import Callable
-from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -17,18 +16,18 @@ from meshnode.cli.common.file_options import FILE
 from meshnode.cli.common.options import budget_option, json_option, price_option
 from meshnode.cli.common.output import print_json, print_pairs, print_status, print_table
 from meshnode.cli.connection.flags import mesh_options
-from meshnode.cli.connection.http_client import get, get_lines, post
+from meshnode.cli.connection.http_client import UPLOAD_S, get, get_lines, post
 from meshnode.cli.connection.mesh_connection import MeshConnection
 from meshnode.cli.connection.reconnection import RETRY_S, pause_before_retry
 from meshnode.cli.evaluate.progress import progress_bar
 from meshnode.cli.jobs.output import wait_for_job
-from meshnode.cli.jobs.sweeps import also_for_sweeps
+from meshnode.cli.jobs.sweeps import get_sweep, print_sweep, wait_for_sweep
 from meshnode.cli.optimize import report as optimize_report
 from meshnode.cli.optimize.report import write_state
 from meshnode.cli.optimize.selection_report import report_selection, round_view
 from meshnode.cli.optimize.view import live_view, print_view
 from meshnode.cli.runs.detached import format_run_spend, format_score, print_run_status
-from meshnode.cli.runs.lookup import name_owner
+from meshnode.cli.runs.lookup import Target, resolve
 from meshnode.errors import InvalidInput, MeshError, error_of
 
 LISTED = 15
@@ -41,13 +40,15 @@ LISTED = 15
 )
 @mesh_options
 @json_option
-@also_for_sweeps
 def status(run: str | None, limit: int | None, node: MeshConnection, as_json: bool) -> None:
     """Show the progress of one detached run, or of the unfinished and the newest."""
-    if run is not None and (attached := attached_run(run, node)) is not None:
-        _print_attached(_attached_status(attached, node), as_json=as_json)
-    elif run is not None:
-        found = get(node, _path(run))
+    target = None if run is None else resolve(run, node)
+    if target and target.form == "sweep":
+        print_sweep(get_sweep(target.run, node), as_json=as_json)
+    elif target and target.form == "attached":
+        _print_attached(_attached_status(target.run, node), as_json=as_json)
+    elif run and target:
+        found = get(node, _detached_path(run, target))
         print_run_status(found, as_json=as_json)
         if not as_json and (found["progress"] or {}).get("trials"):
             print_view(found["program"], found["progress"])
@@ -86,7 +87,6 @@ def status(run: str | None, limit: int | None, node: MeshConnection, as_json: bo
 @click.option("--fail-under", metavar="S", type=float, help="Exit with 3 if the score is below S.")
 @mesh_options
 @json_option
-@also_for_sweeps
 def wait(
     run: str, out: Path | None, junit: Path | None, fail_under: float | None, node: MeshConnection, as_json: bool
 ) -> None:
@@ -102,13 +102,16 @@ def wait(
     from meshnode.cli.runs.rows import print_warnings
     from meshnode.evaluation.options import NO_METRIC
 
-    if out is None and junit is None and (attached := attached_run(run, node)) is not None:
-        _wait_for_attached(attached, node, fail_under, as_json=as_json)
+    if (target := resolve(run, node)).form == "sweep":
+        _reject("sweep", {"--junit": junit, "--fail-under": fail_under})
+        wait_for_sweep(target.run, node, out, as_json=as_json)
         return
-    found = get(node, _detached_path(run, node))
+    if target.form == "attached" and out is None and junit is None:
+        _wait_for_attached(target.run, node, fail_under, as_json=as_json)
+        return
+    found = get(node, _detached_path(run, target))
     if found["kind"] == "job":
-        if junit is not None or fail_under is not None:
-            raise click.BadParameter("does not apply to a job", param_hint="--junit" if junit else "--fail-under")
+        _reject("job", {"--junit": junit, "--fail-under": fail_under})
         wait_for_job(found, node, out, as_json=as_json)
         return
     is_evaluation = found["kind"] == "evaluation"
@@ -140,25 +143,22 @@ def wait(
 @click.argument("run")
 @mesh_options
 @json_option
-@also_for_sweeps
 def cancel(run: str, node: MeshConnection, as_json: bool) -> None:
     """End a detached run or a demo selection, keeping its finished rows."""
-    with suppress(MeshError):  # an earlier release, or a problem that the next request reports
-        found = get(node, f"/data/runs/{quote(run, safe='', errors='replace')}/resolve")
-        if not found["detached"] and post(node, "/demos/cancel", {"run": found["run"]})["cancelled"]:
-            (print_json if as_json else print_pairs)({"run": found["run"], "status": "cancelled"})
-            return
-    print_run_status(post(node, f"{_detached_path(run, node)}/cancel"), as_json=as_json)
+    target = resolve(run, node)
+    if target.form == "attached" and _cancel_selection(target.run, node):
+        (print_json if as_json else print_pairs)({"run": target.run, "status": "cancelled"})
+    else:
+        _control("cancel", run, target, node, as_json=as_json)
 
 
 @click.command()
 @click.argument("run")
 @mesh_options
 @json_option
-@also_for_sweeps
 def pause(run: str, node: MeshConnection, as_json: bool) -> None:
     """Stop a detached run until it is resumed."""
-    print_run_status(post(node, f"{_detached_path(run, node)}/pause"), as_json=as_json)
+    _control("pause", run, resolve(run, node), node, as_json=as_json)
 
 
 @click.command()
@@ -168,7 +168,6 @@ def pause(run: str, node: MeshConnection, as_json: bool) -> None:
 @click.option("--retry-failed", is_flag=True, help="Also run the failed rows again, even if the run is done.")
 @mesh_options
 @json_option
-@also_for_sweeps
 def resume(
     run: str,
     budget: float | None,
@@ -178,48 +177,70 @@ def resume(
     as_json: bool,
 ) -> None:
     """Continue a paused or failed detached run."""
-    body = {"budget": budget, "retry_failed": retry_failed} | ({"prices": prices} if prices else {})
-    print_run_status(post(node, f"{_detached_path(run, node)}/resume", body), as_json=as_json)
+    body: dict[str, Any] = {"prices": prices} if prices else {}
+    if (target := resolve(run, node)).form == "sweep":
+        _reject("sweep", {"--retry-failed": retry_failed or None})
+        body["budget_usd"] = budget
+    else:
+        body |= {"budget": budget, "retry_failed": retry_failed}  # earlier releases know only this spelling
+    _control("resume", run, target, node, body, as_json=as_json)
 
 
 @click.command()
 @click.argument("run")
 @mesh_options
 @json_option
-@also_for_sweeps
 def delete(run: str, node: MeshConnection, as_json: bool) -> None:
     """Delete all copies of a detached run."""
-    deleted = post(node, f"{_detached_path(run, node)}/delete")
-    if as_json:
-        print_json(deleted)
-    else:
-        print_status(f"deleted run {deleted['run']}")
+    _control("delete", run, resolve(run, node), node, as_json=as_json)
 
 
 COMMANDS = (status, wait, cancel, pause, resume, delete)
 
 
-def attached_run(run: str, node: MeshConnection) -> str | None:
-    """Return the id of the attached run that a name or "last" means, or None if it means no such run.
+def _control(action: str, run: str, target: Target, node: MeshConnection, body: Any = None, *, as_json: bool) -> None:
+    """Apply an action to a detached run or to all members of a sweep, and print the outcome."""
+    if target.form == "sweep":
+        print_sweep(post(node, f"/sweeps/{target.run}/{action}", body, timeout_s=UPLOAD_S), as_json=as_json)
+        return
+    is_discard = (target.form, action) == ("upload", "delete")
+    path = f"/data/runs/{target.run}/discard" if is_discard else f"{_detached_path(run, target)}/{action}"
+    after = post(node, path, body)
+    if action == "delete" and not as_json:
+        print_status(f"deleted run {after['run']}")
+    else:
+        print_run_status(after, as_json=as_json)
 
-    The routes of detached runs know only those, and would take an older run in its place.
-    """
-    if not run or "/" in run:
-        return None
+
+def _cancel_selection(run_id: str, node: MeshConnection) -> bool:
     try:
-        found = get(node, f"/data/runs/{quote(run, errors='replace')}/resolve")
-    except MeshError:  # an earlier release, or a problem that the next request reports
-        return None
-    name_owner(run, found["run"], found.get("by"))
-    return None if found["detached"] or found["run"] == run else str(found["run"])
+        return bool(post(node, "/demos/cancel", {"run": run_id})["cancelled"])
+    except MeshError as error:
+        if error.code != "not_found":  # which is an earlier release
+            raise
+        return False
 
 
-def _detached_path(run: str, node: MeshConnection) -> str:
-    if (attached := attached_run(run, node)) is not None:
+def _reject(kind: str, options: dict[str, Any]) -> None:
+    """Raise BadParameter if one of these options, by flag, was given."""
+    if given := [flag for flag, value in options.items() if value is not None]:
+        raise click.BadParameter(f"does not apply to a {kind}", param_hint=given[0])
+
+
+def _detached_path(run: str, target: Target) -> str:
+    """Return the route of a detached run. Raises InvalidInput for an attached run or a broken upload."""
+    if target.form == "attached":
+        which = f"run {run}" if run == target.run else f"{run!r} means run {target.run}, which"
         raise InvalidInput(
-            f"{run!r} means run {attached}, which is not detached; give an id that `meshnode runs status` lists"
+            f"{which} is not detached; give an id that `meshnode runs status` lists; to continue an attached "
+            f"evaluation, optimization or selection, repeat its command with --resume {target.run}"
         )
-    return _path(run)
+    if target.form == "upload":
+        raise InvalidInput(
+            f"the submission of run {target.run} was interrupted; submit it again, and free its space with "
+            f"`meshnode runs delete {target.run}`"
+        )
+    return _path(target.run)
 
 
 def _attached_status(run_id: str, node: MeshConnection) -> dict[str, Any]:
@@ -259,8 +280,6 @@ def _wait_for_attached(run_id: str, node: MeshConnection, fail_under: float | No
 
 
 def _path(run: str) -> str:
-    if not run or "/" in run:
-        raise click.BadParameter("give a run's id or name, or last", param_hint="RUN")
     return f"/detached-runs/{quote(run, errors='replace')}"
 
 

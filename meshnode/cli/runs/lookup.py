@@ -1,28 +1,77 @@
-"""Finds stored runs: in a given store, in a given mesh, or by default on this machine and in its saved mesh."""
+"""Finds runs: in a given store, in a given mesh, or by default on this machine and in its saved mesh."""
 
 from __future__ import annotations
 
 import os
+from collections.abc import Mapping
 from contextlib import suppress
 from operator import attrgetter
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple
+from urllib.parse import quote
 
 import click
 
 from meshnode.cli.common.output import print_status
-from meshnode.cli.connection.http_client import get
+from meshnode.cli.connection.http_client import NodeTarget, get
 from meshnode.cli.connection.mesh_connection import MeshConnection
-from meshnode.core.host.node_registry import running
+from meshnode.core.host.node_registry import LocalNode, running
 from meshnode.errors import InvalidInput, MeshError, Unreachable
 
 if TYPE_CHECKING:
     from meshnode.runs import StoredRun
-    from meshnode.storage.runs import Run
+    from meshnode.storage.runs import Run, Runs
+
+
+class Target(NamedTuple):
+    """The run that the argument RUN means. An unknown run counts as detached, whose routes then report the problem.
+
+    form: "upload" is what an interrupted submission has left in the run stores.
+    """
+
+    run: str
+    form: Literal["attached", "detached", "sweep", "upload"]
+
+
+class NotOneRun(click.UsageError):
+    """RUN means a sweep, but the command needs a single run."""
+
+    def __init__(self, given: str, sweep: str) -> None:
+        super().__init__(f"{given!r} is a sweep; give one of the runs that `meshnode runs status {sweep}` lists")
+        self.sweep = sweep
+
+
+def resolve(run: str, node: NodeTarget) -> Target:
+    """Resolve an id, a name or "last" in a mesh. A member's id means only that job. Raises the node's error."""
+    from consensus.machines.runs import SWEEP_ID, member_number, sweep_of
+
+    if not run or "/" in run:
+        raise click.BadParameter("give a run's id or name, or last", param_hint="RUN")
+    if SWEEP_ID.fullmatch(run):
+        return Target(run, "sweep")
+    try:
+        found = get(node, f"/data/runs/{quote(run, errors='replace')}/resolve")
+    except MeshError as error:
+        if error.code != "not_found":  # which is an earlier release
+            raise
+        return Target(run, "detached")
+    run_id = found["run"]
+    form: Any = found.get("form", "detached" if found["detached"] or run_id == run else "attached") or "detached"
+    is_sweep = run_id != run and sweep_of(run_id) and not (form == "upload" and member_number(run_id) == 1)
+    target = Target(sweep_of(run_id), "sweep") if is_sweep else Target(run_id, form)
+    name_owner(run, target.run, found.get("by"))
+    return target
 
 
 def load_run(run: str, url: str | None, node: MeshConnection | None) -> StoredRun:
-    """Load a run by id or name, or the newest. url: the value of --runs. Raises as `meshnode.runs.load` does."""
+    """Load a run by id or name, or the newest. url: the value of --runs. Raises NotOneRun, or as `load` does."""
+    from consensus.machines.runs import SWEEP_ID, sweep_of
+
+    if SWEEP_ID.fullmatch(run):
+        raise NotOneRun(run, run)
     stored = _load(run, url, node)
+    if url is None and stored.run_id != run and (sweep := sweep_of(stored.run_id)):
+        stored.close()
+        raise NotOneRun(run, sweep)
     name_owner(run, stored.run_id, stored.run.settings.get("by"))
     return stored
 
@@ -78,7 +127,26 @@ def newest_runs(limit: int, url: str | None, node: MeshConnection) -> list[Run]:
 def detached_statuses() -> dict[str, str]:
     """Return the statuses of the detached runs in the meshes of this machine's nodes, by id."""
     statuses: dict[str, str] = {}
-    for node in {one.mesh_id: one for one in running()}.values():
+    for node in _local_meshes().values():
         with suppress(MeshError):
             statuses |= {one["run"]: one["status"] for one in get(node, "/detached-runs", timeout_s=60.0)}
     return statuses
+
+
+def broken_uploads(store: Runs, statuses: Mapping[str, str]) -> dict[str, LocalNode]:
+    """Return a store's broken uploads by id, each with the local node that has confirmed it."""
+    from meshnode.storage.pruning import EVERY_RUN
+    from meshnode.storage.runs import MESH
+
+    nodes, found = _local_meshes(), {}
+    for run in store.list_runs(limit=EVERY_RUN) if nodes else ():
+        node = nodes.get(run.settings.get(MESH, ""))
+        if node is not None and run.settings.get("detached") and run.state == "running" and run.run_id not in statuses:
+            with suppress(MeshError):
+                if resolve(run.run_id, node).form == "upload":
+                    found[run.run_id] = node
+    return found
+
+
+def _local_meshes() -> dict[str | None, LocalNode]:
+    return {one.mesh_id: one for one in running()}

@@ -7,30 +7,34 @@ import os
 from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from contextlib import suppress
+from functools import partial
+from operator import attrgetter
 from pathlib import Path
 from typing import TypeVar, cast
 
-from msgspec.structs import replace
-
 from consensus.machines.ledger import NANO, NONE, Limit
-from consensus.machines.runs import ACTIVE, SWEEP_ID, UNFINISHED, Status, sweep_of
+from consensus.machines.runs import ACTIVE, SWEEP_ID, UNFINISHED, RunRecord, Status, member_id, member_number, sweep_of
 from meshnode.detached.api import DetachedRuns
+from meshnode.detached.messages import LiveProgress
+from meshnode.detached.status import catch_up, poll_owner, status_of
 from meshnode.errors import InvalidInput, MeshError, MeshTimeout
 from meshnode.evaluation.results import Spent
-from meshnode.evaluation.spending import spent_by_run, spent_on
+from meshnode.evaluation.spending import spent_by_run
 from meshnode.jobs.handle import JobHandle
+from meshnode.jobs.sweeps.reports import MemberReport, collect_reports, report_of
 from meshnode.jobs.sweeps.table import SweepMember, SweepStatus
 from meshnode.jobs.terms import Prices
 from meshnode.mesh import Mesh
 from meshnode.models.limits.run_budget import account_of_run, budget_limit
 from meshnode.models.limits.set_limit import commit_limit
-from meshnode.models.limits.spend_records import MAX_ROWS
-from meshnode.runs.score_history import ScoreHistory
 
+M = TypeVar("M")
 T = TypeVar("T")
 
 BATCH = 16  # members that are read or changed concurrently
 BUDGET_KEPT_S = 3600.0
+SUBMISSION_POLL_S = 0.2
+_RUN_ID = attrgetter("run_id")
 _PRECEDENCE: tuple[Status, ...] = ("running", "queued", "paused", "failed", "cancelled", "done")
 
 
@@ -43,22 +47,42 @@ class SweepHandle:
     @property
     def jobs(self) -> list[JobHandle]:
         """The members, in order."""
-        records = (one for one in self._mesh.state.machine.runs if one.run_id.startswith(f"{self.id}."))
-        return [cast("JobHandle", self._detached.handle_of(one)) for one in records if one.status != "deleted"]
+        return [self._job(one) for one in self._records() if one.status != "deleted"]
 
     async def progress(self) -> SweepStatus:
         """Return the table so far."""
-        jobs, rules = self.jobs, self._mesh.state.machine.ledger.rules(account_of_run(self.id))
-        spent = await spent_by_run(self._mesh, is_exact=all(one.status not in ACTIVE for one in jobs))
-        members = await _for_each(jobs, lambda job: self._member(job, spent))
+        is_submitting = await self._is_submitting()
+        records, missing = [one for one in self._records() if one.status != "deleted"], self._missing()
+        rules = self._mesh.state.machine.ledger.rules(account_of_run(self.id))
+        is_exact = all(one.status not in ACTIVE for one in records)
+        spent = await spent_by_run(self._mesh, prefix=f"{self.id}.", is_exact=is_exact)
+        stored, polled = await collect_reports(self._mesh, records)
+        unread = [one for one in records if one.run_id not in stored]
+        reports = stored | dict(zip((one.run_id for one in unread), await _for_each(unread, self._read), strict=True))
+        unpolled = [one for one in records if one.run_id not in polled]
+        for record, live in zip(unpolled, await _for_each(unpolled, partial(poll_owner, self._mesh)), strict=True):
+            polled[record.run_id] = live
+        members = [self._row(one, reports[one.run_id], polled[one.run_id], spent.get(one.run_id)) for one in records]
+        statuses = {one.status for one in members} | ({"queued"} if is_submitting else set())
+        status: Status = next((status for status in _PRECEDENCE if status in statuses), "deleted")
+        reason = ""
+        if missing and records:
+            status = "failed" if status == "done" else status
+            reason = f"{missing} of its {records[0].spec.total} jobs " + (
+                "are still being submitted"
+                if is_submitting
+                else f"are missing, because its submission was interrupted; submit it again with --reuse {self.id}"
+            )
         return SweepStatus(
             run=self.id,
-            name=jobs[0]._record().spec.name if jobs else "",
-            status=next((status for status in _PRECEDENCE if any(one.status == status for one in members)), "deleted"),
+            name=records[0].spec.name if records else "",
+            status=status,
             budget=None if rules is None else rules.money / NANO,
             spent_usd=sum(one.cost_usd or 0.0 for one in members),
             names=list(dict.fromkeys(name for one in members for name in one.values)),
             members=members,
+            missing=missing,
+            reason=reason,
         )
 
     async def wait(self, timeout_s: float | None = None) -> SweepStatus:
@@ -76,14 +100,12 @@ class SweepHandle:
         return folders
 
     async def cancel(self) -> None:
-        """Cancel the unfinished members permanently."""
-        await self._mesh.state.barrier("linearizable")
-        await self._control(UNFINISHED, JobHandle.cancel, self.jobs[::-1])  # so that no queued one gets a freed slot
+        """Cancel the unfinished members permanently. A submission in flight then ends."""
+        await self._stop(JobHandle.cancel)
 
     async def pause(self) -> None:
-        """Stop the unfinished members until they are resumed."""
-        await self._mesh.state.barrier("linearizable")
-        await self._control(UNFINISHED, JobHandle.pause, self.jobs[::-1])
+        """Stop the unfinished members until they are resumed, including those that are still being submitted."""
+        await self._stop(JobHandle.pause)
 
     async def resume(self, *, budget_usd: float | None = None, prices: Prices | None = None) -> None:
         """Continue the paused and failed members. budget_usd: a new total for the sweep, including what is spent."""
@@ -99,18 +121,59 @@ class SweepHandle:
     async def delete(self) -> None:
         """Delete all members. Raises InvalidInput if one is queued or running."""
         await self._mesh.state.barrier("linearizable")
-        if any(one.status in ACTIVE for one in self.jobs):
+        if await self._is_submitting() or any(one.status in ACTIVE for one in self.jobs):
             raise InvalidInput(f"{self.id} has members that are queued or running; cancel it first")
+        if missing := self._missing():  # the first of them may be half uploaded
+            total = self._records()[0].spec.total
+            await self._detached.submitter.discard(member_id(self.id, total - missing + 1, total))
         await self._control(_PRECEDENCE, JobHandle.delete, self.jobs)
+
+    def _records(self) -> list[RunRecord]:
+        """Return the members' records, including the deleted ones, in order."""
+        prefix = f"{self.id}."
+        return sorted((one for one in self._mesh.state.machine.runs if one.run_id.startswith(prefix)), key=_RUN_ID)
+
+    def _job(self, record: RunRecord) -> JobHandle:
+        return cast("JobHandle", self._detached.handle_of(record))
+
+    def _missing(self) -> int:
+        """Return how many members have not been submitted. They are submitted in order."""
+        records = self._records()
+        return max(0, records[-1].spec.total - member_number(records[-1].run_id)) if records else 0
+
+    async def _is_submitting(self) -> bool:
+        """Return whether more members may come. If not, this node's records have all of them, unless it is cut off."""
+        if not self._missing():
+            return False
+        if await self._detached.submitter.is_in_flight(self.id):
+            return True
+        await catch_up(self._mesh)
+        return False
 
     async def _wait_until_inactive(self, timeout_s: float | None) -> None:
         try:
             async with asyncio.timeout(timeout_s):
-                while (job := next((one for one in self.jobs if one.status in ACTIVE), None)) is not None:
-                    await job._wait_until_inactive(None)
+                while await self._is_submitting():  # noqa: ASYNC110 - a submitter that dies reports nothing
+                    await asyncio.sleep(SUBMISSION_POLL_S)
+                while active := [one for one in self.jobs if one.status in ACTIVE]:
+                    for job in active:
+                        await job._wait_until_inactive(None)
         except TimeoutError:
             raise MeshTimeout(f"{self.id} has not ended after {timeout_s:g} s; it continues") from None
         await _for_each(self.jobs, JobHandle._wait_until_stopped)
+
+    async def _stop(self, act: Callable[[JobHandle], Awaitable[None]]) -> None:
+        """Apply an action to the members so far, and to each further one until the submission has ended."""
+        seen: set[str] = set()
+        while True:
+            await self._mesh.state.barrier("linearizable")
+            is_submitting = await self._is_submitting()
+            jobs = [one for one in self.jobs if one.id not in seen]
+            seen.update(one.id for one in jobs)
+            await self._control(UNFINISHED, act, jobs[::-1])  # so that no queued one gets a freed slot
+            if not is_submitting:
+                return
+            await asyncio.sleep(SUBMISSION_POLL_S)
 
     async def _control(
         self, statuses: Collection[str], act: Callable[[JobHandle], Awaitable[None]], jobs: list[JobHandle]
@@ -125,25 +188,43 @@ class SweepHandle:
 
         await _for_each([one for one in jobs if one.status in statuses], control)
 
-    async def _member(self, job: JobHandle, costliest: dict[str, Spent]) -> SweepMember:
-        spent = costliest.get(job.id) if len(costliest) < MAX_ROWS else await spent_on(self._mesh, job.id)
-        status = await job._status(job._record(), spent, is_detailed=False)
-        cost = None if spent is None or (spent.unpriced_calls and not spent.usd) else spent.usd
-        row = SweepMember(run=job.id, status=status.status, reason=status.reason, cost_usd=cost)
+    async def _read(self, record: RunRecord) -> MemberReport | MeshError:
+        """Read one member from any of its copies."""
+        job = self._job(record)
         try:
             spec, state = await job.stored.spec(), await job.stored.state()
             checkpoints = (await job._read("history", -1)).checkpoints if state.attempts else []
         except MeshError as error:
-            return replace(row, reason=str(error))
-        if spent is None and state.attempts <= 1 and not state.replay.requested:
-            row = replace(row, cost_usd=0.0)
-        score, source = ScoreHistory.load(checkpoints[0] if checkpoints else None).final_score()
-        row = replace(row, values=spec.values, score=score, score_from=source, reason=row.reason or state.warning)
-        return replace(row, seconds=round(state.seconds, 1), host=state.host)
+            return error
+        return report_of(spec, state, checkpoints[0] if checkpoints else None)
+
+    def _row(
+        self,
+        record: RunRecord,
+        report: MemberReport | MeshError,
+        polled: LiveProgress | MeshError | None,
+        spent: Spent | None,
+    ) -> SweepMember:
+        status = status_of(self._mesh, record, polled, None, spent)
+        cost = None if spent is None or (spent.unpriced_calls and not spent.usd) else spent.usd
+        if isinstance(report, MeshError):
+            return SweepMember(run=record.run_id, status=status.status, reason=str(report), cost_usd=cost)
+        return SweepMember(
+            run=record.run_id,
+            status=status.status,
+            reason=status.reason or report.warning,
+            cost_usd=0.0 if spent is None and report.is_free else cost,
+            values=report.values,
+            score=report.score,
+            score_from=report.score_from,
+            seconds=report.seconds,
+            host=report.host,
+        )
 
 
-async def _for_each(jobs: Sequence[JobHandle], work: Callable[[JobHandle], Awaitable[T]]) -> list[T]:
-    return [one for at in range(0, len(jobs), BATCH) for one in await asyncio.gather(*map(work, jobs[at : at + BATCH]))]
+async def _for_each(items: Sequence[M], work: Callable[[M], Awaitable[T]]) -> list[T]:
+    batches = (items[at : at + BATCH] for at in range(0, len(items), BATCH))
+    return [one for batch in batches for one in await asyncio.gather(*map(work, batch))]
 
 
 async def remove_ended_budgets(mesh: Mesh) -> None:

@@ -37,7 +37,10 @@ class SweepMember(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class SweepStatus(msgspec.Struct, frozen=True, kw_only=True):
-    """A sweep's table. run: its id. status: "done" only if every member is. names: those of the values."""
+    """A sweep's table. run: its id. status: "done" only if every member is. names: those of the values.
+
+    missing: how many members have not been submitted, and `reason` then says whether they still may be.
+    """
 
     run: str
     name: str
@@ -46,6 +49,8 @@ class SweepStatus(msgspec.Struct, frozen=True, kw_only=True):
     spent_usd: float
     names: list[str]
     members: list[SweepMember]
+    missing: int = 0
+    reason: str = ""
 
     def folders(self) -> dict[str, str]:
         """Return the name of each member's results folder, by run id."""

@@ -47,15 +47,15 @@ def comparable(by: By, name: str) -> str:
     return name.translate(_LOWER) if by == "user" else name
 
 
-def query_parameters(by: By, since: float, only: str) -> dict[str, object]:
+def query_parameters(by: By, since: float, only: str, prefix: str) -> dict[str, object]:
     """Return the SQL parameters of a spend query. A rolled-up month counts whole if `since` falls into it."""
     hour = int(since // 3600)
-    return {"hour": hour, "month": month_hours(hour)[0], "only": comparable(by, only)}
+    return {"hour": hour, "month": month_hours(hour)[0], "only": comparable(by, only), "prefix": prefix}
 
 
-def compared_column(by: By) -> str:
-    """Return the SQL for a column's `comparable` form."""
-    return "lower(user)" if by == "user" else by
+def name_filter(by: By) -> str:
+    """Return the SQL for `GetSpend.selects`."""
+    return f":only IN ('', {'lower(user)' if by == 'user' else by}) AND substr({by}, 1, length(:prefix)) = :prefix"
 
 
 class SpendTotal(msgspec.Struct, array_like=True, frozen=True):
@@ -91,7 +91,7 @@ class SpendTotal(msgspec.Struct, array_like=True, frozen=True):
 
 
 class GetSpend(Request[list[SpendTotal]], array_like=True, frozen=True):
-    """Request for a node's spending since a Unix time, highest cost first. only: a name to filter by."""
+    """Request for a node's spending since a Unix time, highest cost first. only, prefix: filter the names."""
 
     command: ClassVar[str] = "mesh.models.spent"
     channel: ClassVar[ChannelName] = "coordination"
@@ -100,6 +100,11 @@ class GetSpend(Request[list[SpendTotal]], array_like=True, frozen=True):
     by: By = "model"
     since: float = 0.0
     only: str = ""
+    prefix: str = ""
+
+    def selects(self, name: str) -> bool:
+        """Return whether a name passes the filters."""
+        return comparable(self.by, self.only) in ("", comparable(self.by, name)) and name.startswith(self.prefix)
 
 
 class SpendRecords:
@@ -124,30 +129,30 @@ class SpendRecords:
         if self._writing is None:
             self._writing = asyncio.get_running_loop().call_later(WRITE_S, self.write)
 
-    def sums(self, by: By, since: float, only: str = "") -> list[SpendTotal]:
-        """The sums by this column, highest cost first, including unwritten calls. only: a value to filter by.
+    def sums(self, by: By, since: float, only: str = "", prefix: str = "") -> list[SpendTotal]:
+        """The sums by this column, highest cost first, including unwritten calls. only, prefix: see `GetSpend`.
 
         Raises StorageError if the database cannot be read.
         """
         self.write()
         try:
-            sums = {one.name: one for one in self._stored_sums(by, since, only)}
+            sums = {one.name: one for one in self._stored_sums(by, since, only, prefix)}
         except sqlite3.Error as error:
             raise StorageError(f"cannot read model spend ({error}); {failed_writes.ADVICE}") from None
         for key, row in self._pending.items():
             name = str(key[_KEY.index(by)])
-            if int(key[0]) >= since // 3600 and comparable(by, only) in ("", comparable(by, name)):
+            if int(key[0]) >= since // 3600 and GetSpend(by, since, only, prefix).selects(name):
                 sums[name] = sums.get(name, SpendTotal(name)).plus(SpendTotal(name, *row))
         return sorted(sums.values(), key=lambda one: (-one.money, -one.calls))[:MAX_ROWS]
 
-    def _stored_sums(self, by: By, since: float, only: str) -> list[SpendTotal]:
+    def _stored_sums(self, by: By, since: float, only: str, prefix: str) -> list[SpendTotal]:
         if self.database.is_empty:
             return []
         rows = self.database.connection().execute(
             f"SELECT {by}, {SUMS} FROM (SELECT * FROM {ALL_ROWS} WHERE hour >= :hour"  # noqa: S608 - one of By
             f" UNION ALL SELECT {COLUMNS} FROM rolled_up WHERE source = (SELECT id FROM source) AND hour >= :month)"
-            f" WHERE :only IN ('', {compared_column(by)}) GROUP BY 1 ORDER BY 5 DESC, 2 DESC LIMIT {MAX_ROWS}",
-            query_parameters(by, since, only),
+            f" WHERE {name_filter(by)} GROUP BY 1 ORDER BY 5 DESC, 2 DESC LIMIT {MAX_ROWS}",
+            query_parameters(by, since, only, prefix),
         )
         return [SpendTotal(*row) for row in rows]
 

@@ -35,7 +35,7 @@ from meshnode.models.limits.spend_records import (
     SpendRecords,
     SpendTotal,
     comparable,
-    compared_column,
+    name_filter,
     query_parameters,
 )
 from meshnode.models.limits.spend_rollup import roll_up, store_hourly, store_monthly
@@ -257,7 +257,7 @@ class SpendReplication:
         return _added_up(query, chain.from_iterable(self._totals(query, by_source=False).values()))
 
     def _totals(self, query: GetSpend, *, by_source: bool = True) -> dict[str, list[SpendTotal]]:
-        own = self._spending.sums(query.by, query.since, query.only)
+        own = self._spending.sums(query.by, query.since, query.only, query.prefix)
         if self._database.is_empty:
             return {self._new_source: own}
         found: dict[str, list[SpendTotal]] = {}
@@ -268,9 +268,9 @@ class SpendReplication:
                 f"SELECT {'source' if by_source else '0'}, {query.by}, {SUMS} FROM ("  # noqa: S608 - one of By
                 f"SELECT source, {COLUMNS} FROM copies WHERE hour >= :hour"
                 f" UNION ALL SELECT source, {COLUMNS} FROM rolled_up WHERE hour >= :month)"
-                f" WHERE source != :source AND :only IN ('', {compared_column(query.by)})"
+                f" WHERE source != :source AND {name_filter(query.by)}"
                 f" GROUP BY 1, 2 ORDER BY 6 DESC LIMIT {10 * MAX_ROWS}",
-                {"source": source, **query_parameters(query.by, query.since, query.only)},
+                {"source": source, **query_parameters(query.by, query.since, query.only, query.prefix)},
             ):
                 found.setdefault(str(other), []).append(SpendTotal(*row))
         except sqlite3.Error as error:
@@ -336,6 +336,6 @@ def _added_up(query: GetSpend, totals: Iterable[SpendTotal]) -> list[SpendTotal]
     sums: dict[str, SpendTotal] = {}
     for total in totals:
         key = comparable(query.by, total.name)
-        if comparable(query.by, query.only) in ("", key):  # older releases ignore the filter
+        if query.selects(total.name):  # older releases ignore the filters
             sums[key] = sums[key].plus(total) if key in sums else total
     return sorted(sums.values(), key=lambda one: (-one.money, -one.calls, one.name))

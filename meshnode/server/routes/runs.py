@@ -3,13 +3,14 @@
 GET /data/runs                        the mesh's newest runs, each with the node that stores it;
                                       `from=ID,ID` asks only these nodes and this one
 GET /data/runs/RUN                    one run's settings, score, trials and program state
-GET /data/runs/RUN/resolve            the id that a name or "last" means, and whether that run is detached
+GET /data/runs/RUN/resolve            the id that a name or "last" means, and the form of that run
 GET /data/runs/RUN/end                responds when an attached run with this id ends, or else after two seconds
 GET /data/runs/RUN/scores             every row's index and score, in columns
 GET /data/runs/RUN/rows?at=3,1,2      these rows, truncated unless `whole` is given
 GET /data/runs/RUN/search?text=…      the indexes of the rows that contain the text
 GET /data/runs/RUN/beside/OTHER       a comparison of two runs
 GET /data/runs/RUN/records?kind=…     a page in the store's own format, for the command line and Python
+POST /data/runs/RUN/discard           delete what an interrupted submission has left
 
 `node` optionally names the id of the node that stores the run. Row queries accept `trial`, a trial number.
 """
@@ -46,6 +47,7 @@ class RunRoutes:
             Route("/data/runs", self.newest),
             Route("/data/runs/{run}", self._handler("run")),
             Route("/data/runs/{run}/resolve", self._resolve),
+            Route("/data/runs/{run}/discard", self._discard, methods=["POST"]),
             Route("/data/runs/{run}/end", self._end),
             Route("/data/runs/{run}/beside/{other}", self._handler("beside")),
             *(Route(f"/data/runs/{{run}}/{name}", self._handler(name)) for name in parts),
@@ -62,10 +64,13 @@ class RunRoutes:
         return json_response({"ended": await wait_for_end(self._mesh.live, request.path_params["run"], END_WAIT_S)})
 
     async def _resolve(self, request: Request) -> Response:
-        runs = await self._runs_for(request)
-        run, record = await runs.resolve(request.path_params["run"])
+        run, record, form = await (await self._runs_for(request)).identify(request.path_params["run"])
         owner = {} if record is None else {"by": record.spec.by}
-        return json_response({"run": run, "detached": record is not None, **owner})
+        return json_response({"run": run, "detached": record is not None, "form": form, **owner})
+
+    async def _discard(self, request: Request) -> Response:
+        run = await (await self._runs_for(request)).discard_upload(request.path_params["run"])
+        return json_response({"run": run, "status": "deleted"})
 
     def _handler(self, query: str) -> Callable[[Request], Awaitable[Response]]:
         async def handle(request: Request) -> Response:

@@ -45,9 +45,11 @@ async def wait_briefly(request: Request) -> Response:
     with suppress(MeshTimeout):
         await sweep._wait_until_inactive(WAIT_S)
         has_ended = True  # stopped members have also stored their files
-    active = [one for one in sweep.jobs if one.status in ACTIVE]
+    jobs, missing = sweep.jobs, sweep._missing()
+    active = [one for one in jobs if one.status in ACTIVE]
     reason = (await active[0].progress()).reason if active else ""
-    return json_response({"ended": has_ended, "members": len(sweep.jobs), "active": len(active), "reason": reason})
+    counts = {"members": len(jobs) + missing, "active": len(active) + missing}
+    return json_response({"ended": has_ended, **counts, "reason": reason})
 
 
 async def control_sweep(request: Request) -> Response:

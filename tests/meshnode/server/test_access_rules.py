@@ -11,6 +11,7 @@ import pytest
 
 from consensus.machines.api_keys import AddKey, ApiKey
 from meshnode import Config, Node
+from meshnode.cli.connection.http_client import NODE_ROUTES
 from meshnode.gateway.authentication import new_personal_key
 from meshnode.models.request_types import PATHS
 from meshnode.node import http_setup
@@ -19,11 +20,13 @@ from meshnode.server.responses import json_response
 from meshnode.server.routes.dashboard import _FILES
 from tests.meshnode.server.test_app import routes_of
 
+#: By who may use them, their method, and whether they concern the "node" that serves them or the whole "mesh".
 RULES = {
-    ("public", "GET"): "/healthz /readyz " + " ".join(_FILES),
-    ("read", "GET"): """
-        /advice /app /config /demos /ecosystems /events /health /members /metrics /programs /security /sign-in
-        /status /tap /tools /programs/{name}
+    ("public", "GET", "node"): "/healthz /readyz",
+    ("public", "GET", "mesh"): " ".join(_FILES),
+    ("read", "GET", "node"): "/config /health /metrics /security /sign-in /status /tools",
+    ("read", "GET", "mesh"): """
+        /advice /app /demos /ecosystems /events /members /programs /tap /programs/{name}
         /models /models/limits /models/spent
         /variables /variables/{name} /variables/{name}/history /variables/{name}/watch
         /data/runs /data/runs/{run} /data/runs/{run}/beside/{other} /data/runs/{run}/rows /data/runs/{run}/scores
@@ -32,19 +35,21 @@ RULES = {
         /jobs/{run} /jobs/{run}/log /jobs/{run}/log.txt /jobs/{run}/files /jobs/{run}/files/{path}
         /sweeps/{sweep} /sweeps/{sweep}/wait
     """,
-    ("session", "POST"): "/sign-in /sign-out",
-    ("program", "POST"): "/programs/{name}",
-    ("admin", "GET"): "/backup /invitations /members/{member}/{report} /models/keys",
-    ("admin", "POST"): """
-        /advice /app/push /app/rollback /call /demos /demos/cancel /sign-in/link
-        /ecosystems/restart /evaluate /event /leave /query /raft /reload
-        /models/check /models/keys /models/keys/revoke /models/keys/shared /models/limits /models/reload
+    ("session", "POST", "node"): "/sign-in /sign-out",
+    ("program", "POST", "mesh"): "/programs/{name}",
+    ("admin", "GET", "mesh"): "/backup /invitations /members/{member}/{report} /models/keys",
+    ("admin", "POST", "node"): """
+        /call /leave /reload /sign-in/link /models/check /models/keys/shared /models/reload /security/reload
+    """,
+    ("admin", "POST", "mesh"): """
+        /advice /app/push /app/rollback /demos /demos/cancel /ecosystems/restart /evaluate /event /query /raft
+        /models/keys /models/keys/revoke /models/limits /data/runs/{run}/discard
         /detached-runs /detached-runs/{run}/{action} /jobs /sweeps /sweeps/{sweep}/{action}
         /programs/{name}/check-budget /programs/{name}/preview /programs/{name}/promote /programs/{name}/rollback
-        /invitations /invitations/revoke /security/reload /security/revoke /security/rotate /variables/{name}
+        /invitations /invitations/revoke /security/revoke /security/rotate /variables/{name}
     """,
-    ("models", "GET"): "/v1/models /v1/models/{name}",
-    ("models", "POST"): """
+    ("models", "GET", "mesh"): "/v1/models /v1/models/{name}",
+    ("models", "POST", "mesh"): """
         /v1/chat/completions /v1/completions /v1/embeddings /v1/messages /v1/messages/count_tokens /v1/rerank
         /v1/responses
     """,
@@ -96,6 +101,11 @@ async def status_of(app, method: str, path: str, headers: dict[str, str]) -> int
     return sent[0]["status"]
 
 
+def test_commands_send_only_the_routes_of_one_node_to_their_own_node() -> None:
+    declared = {path for (_, _, scope), paths in RULES.items() if scope == "node" for path in paths.split()}
+    assert declared == NODE_ROUTES
+
+
 @pytest.mark.sweep
 @pytest.mark.parametrize("host", ["localhost", "foreign.example"])
 @pytest.mark.parametrize("http_read", ["open", "token"])
@@ -116,8 +126,8 @@ async def test_every_route_against_every_credential(
         for route in routes_of(app):
             served |= {(method, re.sub(r":\w+}", "}", route.path)) for method in (route.methods or {"GET"}) - {"HEAD"}}
             monkeypatch.setattr(route, "app", json_response("reached"))  # POST /leave must not stop the node
-        rules = {(method, path): rule for (rule, method), paths in RULES.items() for path in paths.split()}
-        assert served == rules.keys(), "decide who may use each route, and list it in RULES"
+        rules = {(method, path): rule for (rule, method, _), paths in RULES.items() for path in paths.split()}
+        assert served == rules.keys(), "decide who may use each route and its scope, and list it in RULES"
 
         rules |= {("HEAD", path): rule for (method, path), rule in rules.items() if method == "GET"}
         for (method, path), rule in rules.items():
