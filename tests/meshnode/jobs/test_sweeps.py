@@ -10,11 +10,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from consensus.machines import runs
-from meshnode.errors import InvalidInput
-from meshnode.jobs.sweeps import grid, handle
+from meshnode.errors import InvalidInput, UnknownMethod
+from meshnode.jobs.sweeps import grid, handle, reports
+from meshnode.models.limits import spend_records
+from meshnode.models.request_types import Origin, Usage
 from meshnode.runs.score_history import ScoreRecorder
 from tests.meshnode.jobs.replay.conftest import sample
-from tests.meshnode.jobs.test_jobs import GATED, started
+from tests.meshnode.jobs.test_jobs import GATED, reason_of, started
 from tests.meshnode.jobs.test_jobs import lab as lab
 from tests.meshnode.jobs.test_verdict import ASK
 from tests.meshnode.models.stub import Stub
@@ -126,3 +128,31 @@ async def test_members_spread_over_the_hosts_and_are_cancelled_together(lab):
     assert [one.jobs.host.load().jobs for one in hosts] == [1, 1, 1]
     await sweep.cancel()
     assert {(one.status, one.host) for one in (await sweep.wait()).members} == {("cancelled", name) for name in "abc"}
+
+
+@pytest.mark.slow
+async def test_the_table_takes_no_request_for_each_member_unless_their_host_is_older(lab, monkeypatch):
+    node = await lab.start("a", job_slots=1)
+    sweep = await submit(lab, node, GATED, {"n": range(6)})
+    await started(sweep.jobs[0])
+    await reason_of(sweep.jobs[5], "slots are taken")
+    monkeypatch.setattr(spend_records, "MAX_ROWS", 6)  # other runs have cost more
+    for run_id, money in {**dict.fromkeys("uvwxyz", 10**9), **{job.id: 10**6 for job in sweep.jobs}}.items():
+        node.models.spending.record("small", Origin(run=run_id), Usage(1, 1), money)
+    request, sent, is_older = node.mesh.request, [], False
+
+    async def counting(peer, message, **options):
+        if is_older and isinstance(message, reports.ReadMembers):
+            raise UnknownMethod(message.command)
+        sent.append(message.command)
+        return await request(peer, message, **options)
+
+    monkeypatch.setattr(node.mesh, "request", counting)
+    table = await sweep.progress()
+    assert (sent.count("mesh.jobs.members"), sent.count("mesh.models.spend.sources")) == (1, 1)
+    assert not {"mesh.detached.read", "mesh.detached.poll"}.intersection(sent)
+    rows = [(one.values["n"], one.status, one.reason, one.cost_usd) for one in table.members]
+    assert rows[1:] == [(str(n), "queued", "all job slots are taken on a", 0.001) for n in range(1, 6)]
+    is_older = True
+    assert (await sweep.progress()).members[1:] == table.members[1:]
+    await sweep.cancel()
