@@ -5,6 +5,7 @@
     execution     runs the ordinary engine        placement     chooses the nodes that hold copies
     local_store   this node's run store           inputs        the stored form of options and examples
     redundancy    repair, deletion and leaving    transfer      sends only missing chunks
+    run_kind      describes a kind of run         program_kinds evaluation, optimization, selection
 
 The replicated record and its safety rules are in `consensus.machines.runs`.
 """

@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Mapping, Sequence
 from contextlib import closing, suppress
 from functools import partial
+from types import MappingProxyType
 from typing import Any, Unpack
 
 import msgspec
@@ -17,7 +18,7 @@ from meshnode.core.host.setup_advice import set_price
 from meshnode.core.text.json_text import from_json
 from meshnode.detached.budget import apply_budget
 from meshnode.detached.copy_writer import CopyWriter
-from meshnode.detached.execution import Engine, execute
+from meshnode.detached.execution import Engine
 from meshnode.detached.follow_up import RunFollowUp
 from meshnode.detached.inputs import RESULT
 from meshnode.detached.live_status import StatusFollower, on_record_change, progress_topic
@@ -25,7 +26,9 @@ from meshnode.detached.local_store import LocalStore
 from meshnode.detached.messages import LiveProgress, PollOwner, ReadCopy
 from meshnode.detached.ownership import Execute, RunOwnership
 from meshnode.detached.placement import Placement
+from meshnode.detached.program_kinds import program_kinds
 from meshnode.detached.redundancy import Redundancy
+from meshnode.detached.run_kind import RunKind
 from meshnode.detached.shipment import Shipment, Uploads
 from meshnode.detached.status import POLL_S, catch_up, node_name, outage_error, poll_owner, status_of
 from meshnode.detached.status import RunStatus as RunStatus
@@ -68,40 +71,54 @@ class DetachedRuns:
         self.submitter = Submitter(mesh, engine, self.placement)
         self._uploads = Uploads(mesh)
         self.store = LocalStore(partial(all_read_chunks, mesh), partial(fetch_intact, mesh))
-        self._kinds: dict[str, tuple[Execute, type[RunHandle]]] = {}
-        for kind in (EVALUATION, OPTIMIZATION, SELECTION):
-            self.register(kind, partial(execute, mesh, engine), RunHandle)
+        self._kinds: dict[str, RunKind] = {}
+        for kind in program_kinds(mesh, engine):
+            self.register(kind)
         self.ownership = RunOwnership(mesh, self.store, self.placement, self._execute)
         self.redundancy = Redundancy(mesh, self.store, self.placement, self.ownership, lambda: engine.mesh_id)
-        self.follow_up = RunFollowUp(mesh, self.store, self.ownership)
+        self.follow_up = RunFollowUp(mesh, self.store, self.ownership, self.kinds)
 
-    def register(self, kind: str, executor: Execute, handle: type[RunHandle]) -> None:
-        """Add a kind of run, with the function that executes it and the class of its handles."""
-        self._kinds[kind] = executor, handle
+    @property
+    def kinds(self) -> Mapping[str, RunKind]:
+        """The registered kinds of run, by name. A sweep is not one, but a group of jobs."""
+        return MappingProxyType(self._kinds)
+
+    def register(
+        self, kind: RunKind | str, executor: Execute | None = None, handle: type[RunHandle] | None = None
+    ) -> None:
+        """Add a kind of run on this node: a description, or only its name, executor and the class of its handles."""
+        if isinstance(kind, str):
+            if executor is None:
+                raise InvalidInput(f"the kind {kind!r} has no executor; give one, or register a RunKind")
+            kind = RunKind(name=kind, execute=executor, handle=handle)
+        self._kinds[kind.name] = kind
+
+    async def submit(self, kind: str, program: str, examples: Examples, options: Mapping[str, Any]) -> RunHandle:
+        """Submit a run of a registered kind, as `evaluate` does."""
+        return await self.submitted(await self.submitter.submit(self._kind(kind), program, examples, options), kind)
 
     async def evaluate(self, program: str, examples: Examples, **options: Unpack[DetachedEvaluateOptions]) -> RunHandle:
         """Submit an evaluation, and return once it is durable.
 
         Raises InvalidInput, TooLarge, UnknownMethod, AppError, StorageError, Unreachable or NoLeader.
         """
-        return await self.submitted(await self.submitter.evaluate(program, examples, options), EVALUATION)
+        return await self.submit(EVALUATION, program, examples, options)
 
     async def optimize(self, program: str, examples: Examples, **options: Unpack[DetachedOptimizeOptions]) -> RunHandle:
         """Submit an optimization, as `evaluate` does."""
-        return await self.submitted(await self.submitter.optimize(program, examples, options), OPTIMIZATION)
+        return await self.submit(OPTIMIZATION, program, examples, options)
 
     async def select_demos(self, program: str, train: Examples, **options: Unpack[DetachedSelectOptions]) -> RunHandle:
         """Submit a demo selection, as `evaluate` does."""
-        return await self.submitted(await self.submitter.select_demos(program, train, options), SELECTION)
+        return await self.submit(SELECTION, program, train, options)
 
     async def ship(
         self, shipment: Shipment, kind: str, program: str, examples: Examples, options: Mapping[str, Any]
     ) -> RunHandle:
         """Submit a run that brings its own code; see `scan_shipment`."""
         submitter = self.submitter.shipping(shipment, program)
-        submit = {EVALUATION: submitter.evaluate, SELECTION: submitter.select_demos}.get(kind, submitter.optimize)
         with self._uploads.offering(shipment):
-            return await self.submitted(await submit(program, examples, options), kind)
+            return await self.submitted(await submitter.submit(self._kind(kind), program, examples, options), kind)
 
     async def get(self, run: str) -> RunHandle:
         """Return the handle for an id, for the newest run with a name, or for "last". Raises InvalidInput, NoLeader.
@@ -163,18 +180,26 @@ class DetachedRuns:
             raise freshness.error()
         return [record for record in self._mesh.state.machine.runs if record.status != "deleted"][::-1]
 
-    def _handle(self, run_id: str, kind: str) -> RunHandle:
-        handle = self._kinds[kind][1] if kind in self._kinds else RunHandle
-        return handle(self._mesh, self.placement, run_id)
+    def _kind(self, name: str) -> RunKind:
+        if name not in self._kinds:
+            raise _unknown_kind(self._mesh, name)
+        return self._kinds[name]
+
+    def _handle(self, run_id: str, name: str) -> RunHandle:
+        kind = self._kinds.get(name)
+        handle: RunHandle = (kind.handle if kind and kind.handle else RunHandle)(self._mesh, self.placement, run_id)
+        handle._kind = kind
+        return handle
 
     async def _execute(self, record: RunRecord, writer: CopyWriter, live: LiveProgress) -> None:
-        if record.spec.kind not in self._kinds:
-            raise InvalidInput(
-                f"{self._mesh.me.name} cannot execute a run of the kind {record.spec.kind!r}; upgrade it"
-            )
+        kind = self._kind(record.spec.kind)
         await apply_budget(self._mesh, record, writer)
         with closing(self._mesh.live.provide(progress_topic(record), lambda: live)):
-            await self._kinds[record.spec.kind][0](record, writer, live)
+            await kind.execute(record, writer, live)
+
+
+def _unknown_kind(mesh: Mesh, name: str) -> InvalidInput:
+    return InvalidInput(f"{mesh.me.name} does not know runs of the kind {name!r}; upgrade it")
 
 
 class RunHandle:
@@ -185,6 +210,7 @@ class RunHandle:
         self._mesh = mesh
         self._placement = placement
         self._source = mesh.me.node_id  # the node to read from first
+        self._kind: RunKind | None = None  # None if this node does not know it
 
     def __repr__(self) -> str:
         return f"<detached run {self.id}>"
@@ -201,7 +227,7 @@ class RunHandle:
 
     def updates(self) -> AsyncGenerator[RunStatus, None]:
         """Yield the run's status, and then each change as it happens, until closed. A slow reader skips some."""
-        return StatusFollower(self._mesh, self._record, partial(self._status, is_detailed=True)).statuses()
+        return StatusFollower(self._mesh, self._record, partial(self._status, is_detailed=True), self._unit).statuses()
 
     async def wait(
         self, timeout_s: float | None = None, *, keep_results: bool = True
@@ -213,13 +239,13 @@ class RunHandle:
         record = await self._wait_until_inactive(timeout_s)
         if record.status != "done":
             raise await self._not_done_error(record)
+        if self._kind is None:
+            raise _unknown_kind(self._mesh, record.spec.kind)
         stored = (await self._read("parts", RESULT - 1)).parts[0].data
-        if record.spec.kind == OPTIMIZATION:
-            return from_json(stored, OptimizationResult)
-        if record.spec.kind == SELECTION:
-            return from_json(stored, Selection)
-        result: EvaluationResult = from_json(stored, EvaluationResult)
-        return msgspec.structs.replace(result, results=[row async for row in self.rows()]) if keep_results else result
+        result: EvaluationResult | OptimizationResult | Selection = from_json(stored, self._kind.result)
+        if keep_results and isinstance(result, EvaluationResult):
+            return msgspec.structs.replace(result, results=[row async for row in self.rows()])
+        return result
 
     async def best(self) -> BestState | None:
         """Return the best state that an optimization has stored so far, even if it is paused or cancelled.
@@ -243,11 +269,7 @@ class RunHandle:
         async def page_after(index: int) -> list[Finished]:
             return (await self._read("rows", index)).rows
 
-        if (
-            trial is None
-            and self._record().spec.kind in (OPTIMIZATION, SELECTION)
-            and (run := (await self._read("history", -1)).run)
-        ):
+        if trial is None and self._kind and self._kind.has_trials and (run := (await self._read("history", -1)).run):
             trial = best_trial(run)
         async for finished in TrialRows(self.id, trial or 0).stream(page_after):
             yield finished
@@ -276,7 +298,7 @@ class RunHandle:
         budget = resolve_budget_alias("budget_usd", budget_usd, budget)
         if budget is not None:
             budget_limit(self.id, budget := float(budget))
-        if retry_failed and self._record().spec.kind != EVALUATION:
+        if retry_failed and not (self._kind and self._kind.retries_rows):
             raise InvalidInput("retry_failed applies only to an evaluation; leave it out")
         if prices:
             await self._add_prices(prices)
@@ -285,6 +307,10 @@ class RunHandle:
     async def delete(self) -> None:
         """Delete all copies of a run that is not active. Nodes that are down delete theirs when they return."""
         await self._control("delete")
+
+    @property
+    def _unit(self) -> str:
+        return self._kind.unit if self._kind else ""
 
     async def _add_prices(self, prices: Mapping[str, tuple[float, float]]) -> None:
         raise InvalidInput(f"only a job takes prices; {set_price(min(prices))}")
@@ -335,7 +361,7 @@ class RunHandle:
         is_reported = isinstance(polled, LiveProgress) and polled.details is not None
         if is_detailed and not is_reported and record.status != "deleted":
             stored = (await self._stored_status()).progress
-        return status_of(self._mesh, record, polled, stored, spent)
+        return status_of(self._mesh, record, polled, stored, spent, self._unit)
 
     async def _control(self, action: Action, budget: float | None = None) -> None:
         await self._mesh.state.propose(ControlRun(self.id, action, budget))

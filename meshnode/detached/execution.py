@@ -6,6 +6,7 @@ import asyncio
 import time
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from contextlib import closing
+from dataclasses import dataclass
 from typing import Any, Protocol, TypeVar
 
 import msgspec
@@ -20,15 +21,10 @@ from meshnode.detached.placement import can_run_code
 from meshnode.detached.shipment import SHIPS_CODE
 from meshnode.errors import InvalidInput
 from meshnode.evaluation.dataset import Examples
-from meshnode.evaluation.request import KIND as EVALUATION
-from meshnode.evaluation.results import EvaluationResult, Progress
+from meshnode.evaluation.results import EvaluationResult
 from meshnode.mesh import Mesh
-from meshnode.optimization.demos import Demos, RoundProgress, Selection
-from meshnode.optimization.demos.progress import plain
-from meshnode.optimization.demos.request import KIND as SELECTION
-from meshnode.optimization.demos.selection_run import summary_of
-from meshnode.optimization.history import storable
-from meshnode.optimization.results import OptimizationProgress, OptimizationResult
+from meshnode.optimization.demos import Demos
+from meshnode.optimization.results import OptimizationResult
 from meshnode.programs.tasks.run_code import CODE, RunCode
 from meshnode.programs.tasks.run_context import run_context
 from meshnode.state.variables import Variables
@@ -38,7 +34,6 @@ from meshnode.storage.runs import Checkpoint, Finished, Point, Run, State
 T = TypeVar("T")
 
 BATCH_BYTES = 4 << 20
-SEARCH_PERCENT = 90  # of a demo selection; the rest is its test
 
 
 class Engine(Protocol):
@@ -75,52 +70,38 @@ class Engine(Protocol):
         ...
 
 
-async def execute(mesh: Mesh, engine: Engine, record: RunRecord, writer: CopyWriter, live: LiveProgress) -> None:
-    """Run the examples that have no row yet, then store the result."""
-    run_id, spec = record.run_id, record.spec
+@dataclass(frozen=True)
+class Resumption:
+    """A claimed run, as an engine resumes it. store: writes to both copies. live: the progress to update.
 
-    def on_progress(progress: Progress | OptimizationProgress) -> None:
-        live.details = msgspec.to_builtins(progress)
-        if progress.done and progress.done >= live.done:  # a resumed run counts its stored rows up from 0
-            live.done, live.score = progress.done, progress.score
-        if progress.spent is not None:
-            live.spent_usd = progress.spent.usd
+    can_run_here: False if the run brings code that this node does not accept.
+    """
 
+    record: RunRecord
+    options: dict[str, Any]
+    examples: Examples
+    store: _ReplicatedRun
+    live: LiveProgress
+    can_run_here: bool
+
+
+async def execute(
+    mesh: Mesh,
+    resume: Callable[[Resumption], Awaitable[object]],
+    record: RunRecord,
+    writer: CopyWriter,
+    live: LiveProgress,
+) -> None:
+    """Call `resume` with a run's stored options, examples and code, then store its result."""
+    run_id = record.run_id
     options = inputs.decode_options((await writer.store.read(run_id, "parts", inputs.OPTIONS - 1)).parts[0])
     runs, examples = _ReplicatedRun(writer), inputs.stored_examples(writer.store, run_id)
-    resuming = {"run": run_id, "runs": runs, "on_progress": on_progress, "wait_out_outages": True}
     settings = (await writer.store.call(lambda store: store.load_run(run_id))).settings
     code = replace(msgspec.convert(settings[CODE], RunCode), run=run_id) if CODE in settings else None
-    if options.pop(SHIPS_CODE, False) and not can_run_code(mesh.me, options.get("tags", {})):
-        resuming["distributed"] = True
-    result: EvaluationResult | OptimizationResult | Selection
+    can_run_here = not options.pop(SHIPS_CODE, False) or can_run_code(mesh.me, options.get("tags", {}))
     with closing(runs), run_context(code=code):
-        if spec.kind == EVALUATION:
-            options |= {"total": spec.total, "keep_results": False, "retry_failed": record.retry_failed}
-            result = await engine.evaluate(spec.program, examples, **options | resuming)
-        elif spec.kind == SELECTION:
-            result = await _select(engine, spec.program, examples, options | {"run": run_id, "store": runs}, live)
-        else:
-            result = await engine.optimize(spec.program, examples, **options | resuming)
-            result = replace(result, trials=storable(result.trials))
-    if record.epoch > 1 and not isinstance(result, Selection):  # the engine timed only this owner's part
-        result = replace(result, seconds=max(result.seconds, time.time() - spec.created_ms / 1000))
+        result = await resume(Resumption(record, options, examples, runs, live, can_run_here))
     await writer.write(Delta(parts=[Part(inputs.RESULT, to_json(msgspec.to_builtins(result)))]))
-
-
-async def _select(
-    engine: Engine, program: str, examples: Examples, options: dict[str, Any], live: LiveProgress
-) -> Selection:
-    """Select demos, and report the progress in percent."""
-
-    def on_progress(progress: RoundProgress) -> None:
-        live.details = {"round": plain(progress), "waiting": None if progress.phase == "local" else progress.reason}
-        live.done = max(live.done, SEARCH_PERCENT * progress.scored // max(1, progress.candidates))
-
-    chosen = await engine.demos.select(program, examples, on_progress=on_progress, **options)
-    live.done, live.score = 100, summary_of(chosen)["score"]
-    live.details = {"caveats": f"selected without a vote: {chosen.reason}" if chosen.reason else chosen.warning}
-    return chosen
 
 
 class _ReplicatedRun:

@@ -15,7 +15,6 @@ from meshnode.mesh import Mesh
 from meshnode.models.limits.spend_replication import unreachable_sources
 
 POLL_S = 2.0
-UNITS = {"evaluation": "rows", "optimisation": "trials", "selection": "percent"}
 
 
 class RunStatus(msgspec.Struct, frozen=True, kw_only=True):
@@ -27,7 +26,7 @@ class RunStatus(msgspec.Struct, frozen=True, kw_only=True):
     of the best trial. failed, failures: failed rows, in total (None if unknown) and by cause.
     spent_usd: the cost that servers have reported. unconfirmed_usd: see `Spent`. Both are None without any request.
     spend_lacks: the unreachable nodes, whose last records those two may lack.
-    progress: the executor's own report; None unless it is running.
+    progress: the executor's own report; None unless it is running. unit: of `done` and `total`.
     """
 
     run: str
@@ -54,10 +53,11 @@ class RunStatus(msgspec.Struct, frozen=True, kw_only=True):
     waiting_since: float | None = None
     is_stopping: bool = False
     spend_lacks: list[str] = []
+    unit: str = ""
 
     def format_done(self) -> str:
         """Format the amount of finished work."""
-        return f"{self.done:,} of {self.total:,} {UNITS.get(self.kind, '')}".rstrip()
+        return f"{self.done:,} of {self.total:,} {self.unit}".rstrip()
 
 
 async def catch_up(mesh: Mesh) -> bool:
@@ -98,6 +98,7 @@ def status_of(
     polled: LiveProgress | MeshError | None,
     stored: LiveProgress | None,
     spent: Spent | None,
+    unit: str = "",
 ) -> RunStatus:
     """Combine the sources of a status. polled: the result of `poll_owner`."""
     spec, live = record.spec, polled if isinstance(polled, LiveProgress) else None
@@ -132,6 +133,7 @@ def status_of(
         failures=details.get("failures", {}),
         waiting_since=(live or known).waiting_since if is_active else None,
         is_stopping=live is not None and live.is_stopping,
+        unit=unit,
     )
 
 

@@ -28,6 +28,7 @@ from meshnode.detached.messages import LiveProgress
 from meshnode.detached.notifications import webhook_part
 from meshnode.detached.placement import Placement, can_run_code
 from meshnode.detached.reused_rows import Destination, RowSource, reuse_rows
+from meshnode.detached.run_kind import RunKind
 from meshnode.detached.status import catch_up, outage_error
 from meshnode.errors import Closed, InvalidInput, MeshError, StorageError, Unreachable
 from meshnode.evaluation.run_writer import user_at_host
@@ -39,7 +40,7 @@ from meshnode.jobs.handle import follow_log as follow_log
 from meshnode.jobs.host import JobHost, no_host
 from meshnode.jobs.job_secrets import erase_secrets, erase_secrets_of_ended_jobs, seal
 from meshnode.jobs.parts import KIND, JobState, json_part
-from meshnode.jobs.reader import JobReader
+from meshnode.jobs.reader import JobReader, JobResult
 from meshnode.jobs.recovery import maintain_folders
 from meshnode.jobs.replay.notes import choice_pages
 from meshnode.jobs.replay.shared_attempt import decision_parts
@@ -71,7 +72,9 @@ class Jobs:
         self._accepts = slots > 0
         self.host = JobHost(mesh, detached.placement.for_code({}), site, slots)
         serve_reports(mesh, detached)
-        detached.register(KIND, self.host.execute, JobHandle)
+        detached.register(
+            RunKind(name=KIND, options=JobOptions, execute=self.host.execute, result=JobResult, handle=JobHandle)
+        )
 
     async def submit(
         self,

@@ -169,9 +169,7 @@ class InProcessProgramClient(ProgramClient):
                     raise load_error
                 if app is not None:
                     print_status("warning: no host has --accept-apps, so the run uses the nodes' app, not your files")
-                runs = node.detached
-                start = runs.select_demos if kind == SELECTION else runs.evaluate if search is None else runs.optimize
-                handle = await start(program, examples, **options)
+                handle = await node.detached.submit(kind, program, examples, options)
             return msgspec.structs.asdict(await handle.progress())
 
         configure_logs(config.log_level)

@@ -31,6 +31,7 @@ from meshnode.cli.runs.lookup import Target, resolve
 from meshnode.errors import InvalidInput, MeshError, error_of
 
 LISTED = 15
+_VIEWS = {"evaluation": progress_bar, "optimisation": live_view, "selection": round_view}
 
 
 @click.command()
@@ -113,6 +114,10 @@ def wait(
     if found["kind"] == "job":
         _reject("job", {"--junit": junit, "--fail-under": fail_under})
         wait_for_job(found, node, out, as_json=as_json)
+        return
+    if found["kind"] not in _VIEWS:  # a kind without a report of its own
+        _reject(found["kind"], {"--out": out, "--junit": junit, "--fail-under": fail_under})
+        print_json(_follow(found, node, lambda _row: None, partial(_report_unfinished, out=None, as_json=as_json)))
         return
     is_evaluation = found["kind"] == "evaluation"
     if (out if is_evaluation else junit) is not None:
@@ -314,7 +319,7 @@ def _follow(
     last_contact_at, last_index = time.monotonic(), -1
     failure: dict[str, str] | None = None
     best: dict[str, Any] | None = None
-    with {"evaluation": progress_bar, "selection": round_view}.get(run["kind"], live_view)(run["program"]) as show:
+    with _VIEWS.get(run["kind"], progress_bar)(run["program"]) as show:
         while failure is None:
             lines, is_connected = get_lines(node, f"{_path(run['run'])}/result"), False
             while failure is None:

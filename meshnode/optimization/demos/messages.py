@@ -13,8 +13,6 @@ from meshnode.optimization.demos.result import Selection
 from meshnode.optimization.demos.round_spec import RUNS, RoundSpec
 from meshnode.programs.tasks.result import TaskError
 
-REMOTE_OPTIONS = ("seed", "test_share", "name", "budget_usd", "run")  # of `SelectDemos`
-
 
 class Invited(msgspec.Struct, array_like=True, frozen=True):
     """The response to an `Invite`: the node's 32-byte Ed25519 public key.
@@ -99,7 +97,7 @@ class SelectDemos(Request[SelectionUpdate], array_like=True, frozen=True):
     """A request to run `Demos.select` on the receiving node. train: a packed list of examples.
 
     The response streams progress updates and ends with the selection. derives_deadline: `deadline_s` is only for a
-    node of an earlier release; others have no deadline then. options: those of `SelectOptions`.
+    node of an earlier release; others have no deadline then. options: see `RemoteSelectOptions`.
     """
 
     command: ClassVar[str] = "mesh.demos.select"

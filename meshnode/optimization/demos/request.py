@@ -54,7 +54,13 @@ class _CommonOptions(TypedDict, total=False):
     task_timeout_s: float | None
 
 
-class SelectOptions(_CommonOptions, total=False):
+class RemoteSelectOptions(_CommonOptions, total=False):
+    """The further options of a selection that is requested over HTTP or from another node."""
+
+    run: str | None
+
+
+class SelectOptions(RemoteSelectOptions, total=False):
     """The further options of `Demos.select`.
 
     seed: of all random choices; by default 0. test_share: of the examples, set aside for `Selection.held_out`.
@@ -62,7 +68,6 @@ class SelectOptions(_CommonOptions, total=False):
     on_run: called with the id of the stored run.
     """
 
-    run: str | None
     keep: Annotated[bool, FLAG]
     store: Runs | str | None
     on_run: Annotated[Callable[[str], None] | None, FUNCTION]

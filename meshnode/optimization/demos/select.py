@@ -19,7 +19,6 @@ from meshnode.evaluation.run_writer import open_run
 from meshnode.mesh import Caller, Mesh, State
 from meshnode.optimization.demos.journal import SignedMessageLog
 from meshnode.optimization.demos.messages import (
-    REMOTE_OPTIONS,
     CancelSelection,
     GetRecentRounds,
     Invite,
@@ -29,7 +28,7 @@ from meshnode.optimization.demos.messages import (
 )
 from meshnode.optimization.demos.participation import Participation
 from meshnode.optimization.demos.progress import RoundProgress, RoundProgressBoard
-from meshnode.optimization.demos.request import SelectOptions, prepare, selection_request
+from meshnode.optimization.demos.request import RemoteSelectOptions, SelectOptions, prepare, selection_request
 from meshnode.optimization.demos.result import Selection
 from meshnode.optimization.demos.round_spec import RUNS, THRESHOLD, RoundSpec
 from meshnode.optimization.demos.selection_run import Host, SelectionRun
@@ -151,7 +150,7 @@ class Demos:
         return scope is not None
 
     async def _on_select(self, message: SelectDemos, _caller: Caller) -> AsyncGenerator[SelectionUpdate, None]:
-        if unknown := message.options.keys() - REMOTE_OPTIONS:
+        if unknown := message.options.keys() - RemoteSelectOptions.__annotations__.keys():
             raise InvalidInput(f"a selection on another node has no option {min(unknown)!r}; leave it out")
         run_ids: list[str | None] = [None]
         steps: asyncio.Queue[SelectionUpdate] = asyncio.Queue()

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
-from typing import Annotated, Any
+from typing import Annotated, Any, Required
 
 import msgspec
 from starlette.requests import Request
@@ -22,31 +22,28 @@ from meshnode.core.serialization import pack
 from meshnode.errors import InvalidInput, MeshError
 from meshnode.gateway.http.request_body import parse_body
 from meshnode.optimization.demos import SelectDemos, SelectionUpdate
-from meshnode.optimization.demos.messages import REMOTE_OPTIONS, CancelSelection, GetRecentRounds
+from meshnode.optimization.demos.messages import CancelSelection, GetRecentRounds
 from meshnode.optimization.demos.progress import plain
+from meshnode.optimization.demos.request import RemoteSelectOptions
 from meshnode.optimization.demos.round_spec import MAX_DEADLINE_S
 from meshnode.server.node_protocol import ServedNode
 from meshnode.server.responses import error_body, json_response, to_json
 from meshnode.server.routes import node_of
+from meshnode.server.routes.evaluate import strict_struct
 
 MAX_BODY_BYTES = 16 * 1024 * 1024
 REQUEST_TIMEOUT_S = 5.0
 LINES = "application/x-ndjson"
 
 
-class SelectDemosBody(msgspec.Struct, forbid_unknown_fields=True):
+class SelectDemosBody(RemoteSelectOptions, total=False):
     """Body of POST /demos."""
 
-    program: str
-    train: list[dict[str, Any]]
-    k: int = 8
-    metric: str = "exact"
-    deadline_s: Annotated[float, msgspec.Meta(gt=0, le=MAX_DEADLINE_S)] | None = None
-    seed: int | None = None
-    test_share: float | None = None
-    name: str | None = None
-    budget_usd: float | None = None
-    run: str | None = None
+    program: Required[str]
+    train: Required[list[dict[str, Any]]]
+    k: int
+    metric: str
+    deadline_s: Annotated[float, msgspec.Meta(gt=0, le=MAX_DEADLINE_S)] | None
 
 
 class _CancelBody(msgspec.Struct, forbid_unknown_fields=True):
@@ -67,7 +64,7 @@ async def list_rounds(request: Request) -> Response:
 async def select_demos(request: Request) -> Response:
     """Select demos by a consensus round or locally, within the deadline."""
     node = node_of(request)
-    body = await parse_body(request, SelectDemosBody, MAX_BODY_BYTES)
+    body = await parse_body(request, strict_struct(SelectDemosBody, allows_null=True), MAX_BODY_BYTES)
     steps = _steps(node, body)
     if LINES in request.headers.get("accept", ""):
         return StreamingResponse(_lines(steps), media_type=LINES)
@@ -96,19 +93,11 @@ async def cancel_selection(request: Request) -> Response:
     return json_response({"run": body.run, "cancelled": any(responses.replies.values())})
 
 
-def _steps(node: ServedNode, body: SelectDemosBody) -> AsyncIterator[SelectionUpdate]:
-    mesh = node.mesh
-    deadline_s = body.deadline_s or MAX_DEADLINE_S
-    options = {name: value for name in REMOTE_OPTIONS if (value := getattr(body, name)) is not None}
-    choose = SelectDemos(
-        body.program,
-        pack(body.train),
-        body.k,
-        body.metric,
-        deadline_s,
-        derives_deadline=body.deadline_s is None,
-        options=options,
-    )
+def _steps(node: ServedNode, body: msgspec.Struct) -> AsyncIterator[SelectionUpdate]:
+    mesh, given = node.mesh, {name: value for name, value in msgspec.structs.asdict(body).items() if value is not None}
+    options = {name: given.pop(name) for name in RemoteSelectOptions.__annotations__ if name in given}
+    derives_deadline, deadline_s = "deadline_s" not in given, given.setdefault("deadline_s", MAX_DEADLINE_S)
+    choose = SelectDemos(train=pack(given.pop("train")), **given, derives_deadline=derives_deadline, options=options)
     return mesh.stream(mesh.me.node_id, choose, timeout_s=deadline_s + REQUEST_TIMEOUT_S)
 
 

@@ -28,8 +28,6 @@ from meshnode.evaluation.request import EvaluationRequest
 from meshnode.evaluation.results import EvaluationResult, plain, row_with_its_run
 from meshnode.evaluation.stored_row import to_row, to_stored_row
 from meshnode.gateway.http.request_body import decode_body, read_body
-from meshnode.jobs.reader import JobResult
-from meshnode.optimization.demos import Selection
 from meshnode.optimization.history import KIND as OPTIMIZATION
 from meshnode.optimization.results import OptimizationResult
 from meshnode.server.node_protocol import ServedNode
@@ -159,8 +157,7 @@ async def _result_lines(node: ServedNode, run: RunHandle) -> AsyncIterator[bytes
                 if len(chunk) >= CHUNK_BYTES:
                     yield bytes(chunk)
                     chunk.clear()
-        summary = result.summary() if isinstance(result, EvaluationResult) else _summary_of(result)
-        yield bytes(chunk) + to_json({"result": summary}) + b"\n"
+        yield bytes(chunk) + to_json({"result": _summary_of(result)}) + b"\n"
     except MeshError as error:
         if not node.serving:  # the client reconnects, and must not take this for the run's error
             return
@@ -191,10 +188,10 @@ async def _statuses_until(run: RunHandle, end: asyncio.Task[Any]) -> AsyncGenera
         await updates.aclose()
 
 
-def _summary_of(result: OptimizationResult | JobResult | Selection) -> Any:
-    if isinstance(result, Selection):
-        return msgspec.to_builtins(result)
-    return result if isinstance(result, JobResult) else result.to_json()
+def _summary_of(result: object) -> Any:
+    if isinstance(result, EvaluationResult):
+        return result.summary()
+    return result.to_json() if isinstance(result, OptimizationResult) else msgspec.to_builtins(result)
 
 
 async def _last_lines(run: RunHandle) -> AsyncIterator[dict[str, Any]]:

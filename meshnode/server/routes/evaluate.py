@@ -241,17 +241,19 @@ def _preferences(scope: Scope) -> frozenset[str]:
 def decode_options(line: bytes, declared: type) -> dict[str, Any]:
     """Decode a request's first line as a TypedDict, and return the options that are not null. Raises InvalidInput."""
     try:
-        decoded: msgspec.Struct = from_json(line, _strict(declared))
+        decoded: msgspec.Struct = from_json(line, strict_struct(declared))
     except UNDECODABLE as error:
         raise InvalidInput(f"line 1, the options: {error}; send at least {{program, metric}}") from None
     return {name: value for name, value in msgspec.structs.asdict(decoded).items() if value is not None}
 
 
 @cache
-def _strict(declared: Any) -> type[msgspec.Struct]:
-    """Convert a TypedDict to a struct, which can reject unknown fields."""
+def strict_struct(declared: Any, *, allows_null: bool = False) -> type[msgspec.Struct]:
+    """Convert a TypedDict to a struct, which can reject unknown fields. allows_null: for any optional field."""
     fields = [
-        (name, get_args(hint)[0]) if get_origin(hint) is Required else (name, hint, None)
+        (name, get_args(hint)[0])
+        if get_origin(hint) is Required
+        else (name, hint | None if allows_null else hint, None)
         for name, hint in get_type_hints(declared, include_extras=True).items()
     ]
     return msgspec.defstruct(declared.__name__, fields, kw_only=True, forbid_unknown_fields=True)

@@ -1,0 +1,249 @@
+"""The kinds of detached run that execute a program: evaluations, optimizations and demo selections.
+
+A run's stored options are only those that were given, under names that earlier releases know, because any node with a
+copy may take the run over.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Mapping
+from contextlib import suppress
+from functools import partial
+from typing import Any, TypeVar
+
+import structlog
+from msgspec import to_builtins
+from msgspec.structs import replace
+
+from meshnode.core.serialization import pack, unpack
+from meshnode.core.text.json_text import to_json
+from meshnode.core.text.suggestions import did_you_mean
+from meshnode.detached import inputs
+from meshnode.detached.execution import Engine, Resumption, execute
+from meshnode.detached.placement import Placement
+from meshnode.detached.run_kind import PreparedSubmission, RunKind, Submission
+from meshnode.errors import InvalidInput, UnknownMethod, Unreachable
+from meshnode.evaluation import request as evaluation
+from meshnode.evaluation.coordinator import Settings
+from meshnode.evaluation.dataset import Examples, read_all
+from meshnode.evaluation.metrics.results import Metrics, as_list
+from meshnode.evaluation.options import DetachedEvaluateOptions
+from meshnode.evaluation.pinning import PINNED, Pins
+from meshnode.evaluation.results import EvaluationResult, Progress
+from meshnode.evaluation.scheduler.eligible_nodes import no_eligible_node_error, still_offers
+from meshnode.mesh import Mesh
+from meshnode.optimization import history
+from meshnode.optimization import request as optimization
+from meshnode.optimization.base_state import default_base
+from meshnode.optimization.demos import RoundProgress, Selection
+from meshnode.optimization.demos import request as selection
+from meshnode.optimization.demos.coordinator import outdated
+from meshnode.optimization.demos.progress import plain
+from meshnode.optimization.demos.selection_run import summary_of
+from meshnode.optimization.options import DetachedOptimizeOptions
+from meshnode.optimization.request import MAX_TRIALS
+from meshnode.optimization.results import OptimizationProgress, OptimizationResult
+from meshnode.optimization.search_space import SEARCH_VERSION
+from meshnode.optimization.state_precheck import BuildOnly
+from meshnode.storage.copies import Part
+
+log = structlog.get_logger("meshnode.detached")
+
+R = TypeVar("R", EvaluationResult, OptimizationResult)
+
+BUILD_S = 20.0  # a program that takes longer to get a worker is accepted unchecked
+NEWER_OPTIONS = frozenset({"race", "test", "test_share", "models", "target", "reflection_model"})  # see `Member.races`
+SEARCH_PERCENT = 90  # of a demo selection; the rest is its test
+
+
+def program_kinds(mesh: Mesh, engine: Engine) -> list[RunKind]:
+    """Return the three kinds, which execute through the node's ordinary engines."""
+    return [
+        RunKind(
+            name=evaluation.KIND,
+            options=DetachedEvaluateOptions,
+            prepare=partial(_prepare_evaluation, engine),
+            execute=partial(execute, mesh, partial(_evaluate, engine)),
+            result=EvaluationResult,
+            unit="rows",
+            retries_rows=True,
+        ),
+        RunKind(
+            name=history.KIND,
+            options=DetachedOptimizeOptions,
+            budget_means="max_trials",
+            prepare=partial(_prepare_optimization, engine),
+            execute=partial(execute, mesh, partial(_optimize, engine)),
+            result=OptimizationResult,
+            unit="trials",
+            has_trials=True,
+        ),
+        RunKind(
+            name=selection.KIND,
+            options=selection.DetachedSelectOptions,
+            prepare=partial(_prepare_selection, engine),
+            execute=partial(execute, mesh, partial(_select, engine)),
+            result=Selection,
+            unit="percent",
+            has_trials=True,
+        ),
+    ]
+
+
+async def _prepare_evaluation(engine: Engine, submission: Submission) -> PreparedSubmission:
+    mesh, program, options = submission.mesh, submission.program, _portable(submission) | {"pin_variables": True}
+    request = evaluation.evaluation_request(program, options)
+    if request.state is not None:
+        options["state"] = request.state
+    stored = _encode(options)
+    await _check_program(submission, request.metric, request.state, request.tags)
+    prepared = await evaluation.prepare(mesh, program, request, Pins(mesh, engine.variables))
+    return PreparedSubmission(prepared, stored, submission.examples, request.budget_usd)
+
+
+async def _evaluate(engine: Engine, run: Resumption) -> EvaluationResult:
+    record = run.record
+    more = {"total": record.spec.total, "keep_results": False, "retry_failed": record.retry_failed}
+    return _timed(run, await engine.evaluate(record.spec.program, run.examples, **_resuming(run) | more))
+
+
+async def _prepare_optimization(engine: Engine, submission: Submission) -> PreparedSubmission:
+    mesh, program, options = submission.mesh, submission.program, _portable(submission) | {"pin_variables": True}
+    request = optimization.optimization_request(program, options)
+    if not request.retrieve:
+        options.pop("retrieve", None)  # earlier releases reject it
+    version = _search_version(submission.placement, options)
+    # The base is stored, because the promotion may be rolled back before a failover.
+    base = await default_base(mesh, program, None, None) if request.base is None else request.base
+    options |= {"base": base, "instructions": list(request.instructions), "variables": request.variables}
+    if "models" in options:
+        options["models"] = list(request.models)
+    for name, data in (("train", request.train), ("test", request.test)):
+        if data is not None:
+            options[name] = [dict(example) for example in await read_all(data)]
+    stored = _encode(options)
+    await _check_program(submission, request.metric, to_json(base) if base else None, request.tags)
+    # The request and the examples are validated and hashed in the form that the owner will read.
+    as_stored = replace(
+        optimization.optimization_request(program, inputs.decode_options(stored)),
+        name=request.name,
+        budget_usd=request.budget_usd,
+    )
+    examples, pins = await _as_stored(submission.examples), Pins(mesh, engine.variables)
+    run = (await optimization.prepare(mesh, program, examples, as_stored, pins, version, check_s=BUILD_S)).run
+    return PreparedSubmission(run, stored, examples, request.budget_usd, total=run.settings.get(MAX_TRIALS))
+
+
+def _search_version(placement: Placement, options: Mapping[str, Any]) -> int:
+    """Return the newest `Space.version` that every node can take over. Raises InvalidInput."""
+    if not (older := sorted(member.name for member in placement.candidates() if not member.races)):
+        return SEARCH_VERSION
+    if newer := sorted(options.keys() & NEWER_OPTIONS):
+        raise InvalidInput(
+            f"{older[0]} could take this run over, but its release has no option {newer[0]!r}; upgrade it, or run "
+            "the optimization attached"
+        )
+    log.warning(f"this run will neither race nor keep a test split, because {older[0]} runs an earlier release")
+    return 1
+
+
+async def _optimize(engine: Engine, run: Resumption) -> OptimizationResult:
+    result = await engine.optimize(run.record.spec.program, run.examples, **_resuming(run))
+    return _timed(run, replace(result, trials=history.storable(result.trials)))
+
+
+async def _prepare_selection(engine: Engine, submission: Submission) -> PreparedSubmission:
+    mesh, program, options = submission.mesh, submission.program, _portable(submission)
+    if older := outdated(mesh.members()):
+        raise InvalidInput(f"{older[0].name} could not take a detached selection over; upgrade it, or run attached")
+    if "threshold" in submission.given:  # None is not its default
+        options["threshold"] = submission.given["threshold"]
+    request = selection.selection_request(program, options)
+    stored = _encode(options | {"state": request.state, "weights": to_builtins(request.weights)})
+    await _check_program(submission, request.metric, request.state or b'{"demos":[]}', request.tags)
+    examples = await _as_stored(submission.examples)
+    prepared = await selection.prepare(mesh, program, examples, request)
+    pinned = {PINNED: await Pins(mesh, engine.variables).variables()}
+    return PreparedSubmission(prepared, stored, examples, request.budget_usd, total=100, settings=pinned)
+
+
+async def _select(engine: Engine, run: Resumption) -> Selection:
+    live, options = run.live, run.options | {"run": run.record.run_id, "store": run.store}
+
+    def on_progress(progress: RoundProgress) -> None:
+        live.details = {"round": plain(progress), "waiting": None if progress.phase == "local" else progress.reason}
+        live.done = max(live.done, SEARCH_PERCENT * progress.scored // max(1, progress.candidates))
+
+    chosen = await engine.demos.select(run.record.spec.program, run.examples, on_progress=on_progress, **options)
+    live.done, live.score = 100, summary_of(chosen)["score"]
+    live.details = {"caveats": f"selected without a vote: {chosen.reason}" if chosen.reason else chosen.warning}
+    return chosen
+
+
+def _portable(submission: Submission) -> dict[str, Any]:
+    """Return the options for the engine. Raises InvalidInput if they tie the run to this process."""
+    options = {"metric": "exact"} | submission.options
+    if any(callable(metric) for metric in as_list(options["metric"])):
+        raise InvalidInput("this metric exists only in this process; declare it with @app.metric and give its name")
+    if options.get("distributed") is False:
+        raise InvalidInput("a detached run can move between nodes, so distributed cannot be false; leave it out")
+    return options
+
+
+def _encode(options: Mapping[str, Any]) -> Part:
+    """Serialize the options that are not part of the run's record."""
+    return inputs.encode_options(
+        {
+            MAX_TRIALS if name == "max_trials" else name: value
+            for name, value in options.items()
+            if name not in ("name", "total", "budget_usd")
+        }
+    )
+
+
+async def _as_stored(examples: Examples) -> list[Any]:
+    return [unpack(pack(dict(example))) for example in await read_all(examples)]
+
+
+async def _check_program(submission: Submission, metric: Metrics, state: bytes | None, tags: Mapping[str, str]) -> None:
+    """Have a node build the program and look up the metric, without running either."""
+    mesh, program = submission.mesh, submission.program
+    if not submission.placement.candidates():
+        raise Unreachable("a detached run needs a node that outlives this process; run `meshnode up` on a host")
+    members = mesh.members()
+    offered = sorted({name for one in members for name in one.programs if still_offers(one, name, {})})
+    if program not in offered:
+        hint = did_you_mean(program, offered, end=" ")
+        raise UnknownMethod(f"no node has the program {program!r}; {hint}they have: {', '.join(offered) or 'none'}")
+    if not any(still_offers(one, program, tags) for one in members):
+        raise no_eligible_node_error(members, program, tags)
+    settings = Settings(
+        metric=metric, state=state, tags=tags, distributed="auto" if still_offers(mesh.me, program, tags) else True
+    )
+    with suppress(TimeoutError):
+        async with asyncio.timeout(BUILD_S):
+            await BuildOnly(mesh, program, [{}], settings).run()
+
+
+def _resuming(run: Resumption) -> dict[str, Any]:
+    """Return the options with which `evaluate` and `optimize` resume a run and report its progress."""
+    live = run.live
+
+    def on_progress(progress: Progress | OptimizationProgress) -> None:
+        live.details = to_builtins(progress)
+        if progress.done and progress.done >= live.done:  # a resumed run counts its stored rows up from 0
+            live.done, live.score = progress.done, progress.score
+        if progress.spent is not None:
+            live.spent_usd = progress.spent.usd
+
+    resuming = {"run": run.record.run_id, "runs": run.store, "on_progress": on_progress, "wait_out_outages": True}
+    return run.options | resuming | ({} if run.can_run_here else {"distributed": True})
+
+
+def _timed(run: Resumption, result: R) -> R:
+    """Count the time of earlier owners too; the engine has timed only this one's part."""
+    if run.record.epoch <= 1:
+        return result
+    return replace(result, seconds=max(result.seconds, time.time() - run.record.spec.created_ms / 1000))
