@@ -33,6 +33,7 @@ from meshnode.models.endpoints.capacity import ServerCapacity
 from meshnode.models.endpoints.discovery import Discovery
 from meshnode.models.endpoints.live_load import LiveEndpointLoad
 from meshnode.models.endpoints.local import Endpoint
+from meshnode.models.endpoints.lost_models import GetLostModels
 from meshnode.models.endpoints.ollama_server import other_spelling
 from meshnode.models.endpoints.peer_requests import LocalEndpoint, PeerRequests
 from meshnode.models.endpoints.vendor_models import (
@@ -115,7 +116,7 @@ class Models:
         self._discovery = Discovery()
         self._capacities: dict[str, ServerCapacity] = {}
         self._retiring: set[asyncio.Task[None]] = set()
-        self.peer_offers = PeerOffers(mesh, node_id, self._wake)
+        self.peer_offers = PeerOffers(mesh, node_id, self._wake, config.data_dir)
         self.advertiser = Advertiser(gossip, self.peer_offers, self._own_offers)
         self._peers = self.peer_offers.endpoints
         self._live_load = LiveEndpointLoad(mesh, self._own_offers, self._peers.of, self._wake)
@@ -138,6 +139,7 @@ class Models:
         mesh.serve(IsConfigured, lambda request, _: self._configures(request.account))
         mesh.serve(GetTime, lambda _, __: time.time())
         mesh.serve(GetOffers, self._handle_offers)
+        mesh.serve(GetLostModels, lambda request, _: self._peers.lost.serving(request.model))
         mesh.serve(OpenModel, lambda request, _: self._open(request.model))
 
     # Requests.
@@ -207,6 +209,8 @@ class Models:
         for _, offer in self.offers():
             if ":" in offer.model and offer.model.lower() in spellings:
                 return offer.model
+        if await self.peer_offers.is_lost(name):
+            return name
         raise self._unknown(model)
 
     def offered_name(self, model: str) -> str:
@@ -445,6 +449,7 @@ class Models:
     async def aclose(self) -> None:
         """Close all endpoints, the limit service and the spend database."""
         self._live_load.close()
+        self.peer_offers.close()
         retiring = list(self._retiring)
         for task in retiring:
             task.cancel()
@@ -497,7 +502,12 @@ class Models:
         return [endpoint.offer() for endpoint in self._endpoints.values()]
 
     def _handle_offers(self, request: GetOffers, caller: Caller) -> list[NodeOffers]:
-        own = self._own_offers() if caller.peer == self._node_id else list(self.advertiser.advertised.values())
+        advertiser = self.advertiser
+        own = (
+            self._own_offers()
+            if caller.peer == self._node_id
+            else [*advertiser.advertised.values(), *advertiser.left_with]
+        )
         return [*self._peers.snapshot(request.nodes), NodeOffers(self._node_id, own)]
 
     def _unknown(self, model: str) -> UnknownMethod:

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import time
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping
 
-from meshnode.core.config.vendors import vendors_for
 from meshnode.mesh import Mesh
+from meshnode.models.endpoints.lost_models import LastHost, LostModels
 from meshnode.models.endpoints.remote import RemoteEndpoint
 from meshnode.models.routing.advertisements import NodeOffers, Offer, terms_of
 
@@ -27,7 +28,8 @@ class RemoteEndpoints:
         self._by_model: dict[str, dict[str, RemoteEndpoint]] = {}  # of the models that were looked up
         self._nodes_offering: Counter[str] = Counter()  # by model
         self._count = 0
-        self._lost: dict[str, str] = {}  # by model, the name of the node that took its last endpoint down
+        self.lost = LostModels(names)
+        self.on_change: Callable[[], None] = lambda: None  # an endpoint was added or removed
 
     def __len__(self) -> int:
         return self._count
@@ -56,14 +58,15 @@ class RemoteEndpoints:
     def _accept(self, node_id: str, offer: Offer, known: Offer | None, available: set[str]) -> None:
         model = offer.model
         if offer.state == "gone":
-            self._remove(model, node_id)
+            self._remove(model, node_id, is_outage=offer.is_leaving, is_draining=True)
             return
         if known is None:
             if self._count >= MAX_ENDPOINTS:
                 return
             self._count += 1
             self._nodes_offering[model] += 1
-            self._lost.pop(model, None)
+            self.lost.hosts.pop(model, None)
+            self.on_change()
         if offer.state == "ok" and (known is None or known.state != "ok"):
             available.add(model)
         self._by_node.setdefault(node_id, {})[model] = offer
@@ -76,28 +79,23 @@ class RemoteEndpoints:
     def _endpoint(self, node_id: str, offer: Offer) -> RemoteEndpoint:
         return RemoteEndpoint(self._mesh, node_id, offer, self._names, self.on_use)
 
-    def forget(self, node_id: str, *, has_crashed: bool = False) -> None:
-        """Remove all endpoints of a departed node. After a crash, remember the models that only it offered."""
+    def forget(self, node_id: str, *, may_return: bool = False) -> None:
+        """Remove all endpoints of a node. may_return: remember the models that only it offered as lost."""
         for model in list(self._by_node.get(node_id, ())):
-            if has_crashed and self._nodes_offering[model] == 1 and len(self._lost) < MAX_ENDPOINTS:
-                self._lost[model] = self._names().get(node_id, node_id)
-            self._remove(model, node_id)
+            self._remove(model, node_id, is_outage=may_return)
 
     def absence(self, model: str) -> str:
-        """Describe the outage that has left a model without endpoints; empty if there is none.
-
-        It ends when the model is offered again, or when a node of the same name is back without it.
-        """
-        if not self._lost:
-            return ""
-        for offered in (model, *(vendor.wildcard for vendor in vendors_for(model) if vendor.serves(model, None))):
-            if (name := self._lost.get(offered)) in self._names().values():
-                del self._lost[offered]
-            elif name is not None:
-                return f"{name}, the only node that offers the model {model!r}, is down; restart it, or add another"
+        """Describe the outage that has left a model without endpoints; empty if there is none."""
+        for host in self.lost.serving(model).values():
+            return f"{host.name}, the only node that offers the model {model!r}, is down; restart it, or add another"
         return ""
 
-    def _remove(self, model: str, node_id: str) -> None:
+    def hosts(self) -> dict[str, str]:
+        """Return the name of one host of each model."""
+        names = self._names()
+        return {model: names[node] for node, offers in self._by_node.items() if node in names for model in offers}
+
+    def _remove(self, model: str, node_id: str, *, is_outage: bool = False, is_draining: bool = False) -> None:
         offers = self._by_node.get(node_id, {})
         if offers.pop(model, None) is None:
             return
@@ -109,6 +107,9 @@ class RemoteEndpoints:
         if not self._nodes_offering[model]:
             del self._nodes_offering[model]
             self._by_model.pop(model, None)
+            if is_outage and (name := self._names().get(node_id)):
+                self.lost.add(model, LastHost(name, time.time(), is_draining))
+        self.on_change()
 
     def of(self, model: str) -> Mapping[str, RemoteEndpoint]:
         """Return a model's endpoints by node id."""

@@ -40,7 +40,8 @@ class Offer(msgspec.Struct, array_like=True, frozen=True):
     usd_out: dollars per million tokens, negative if unknown. chooses: this is a model group (`model_groups`).
     upstream: a `fingerprint` of the server and its model, for cache keys. timeout_s: the longest a response may take.
     Nodes of earlier releases send neither. servers, servers_failing: the counts in a `server_pool`.
-    is_self_hosted: no vendor bills for it, and its node accepts Ollama's format.
+    is_self_hosted: no vendor bills for it, and its node accepts Ollama's format. is_leaving: it is gone because its
+    node is stopping.
     """
 
     model: str
@@ -61,6 +62,7 @@ class Offer(msgspec.Struct, array_like=True, frozen=True):
     servers: int = 1
     servers_failing: int = 0
     is_self_hosted: bool = False
+    is_leaving: bool = False
 
 
 class NodeOffers(msgspec.Struct, array_like=True, frozen=True):

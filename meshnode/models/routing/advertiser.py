@@ -66,6 +66,7 @@ class Advertiser:
         self._digest = ""
         self.advertised: dict[str, Offer] = {}
         self.is_leaving = False
+        self.left_with: list[Offer] = []  # the withdrawals at its departure, for peers that gossip does not reach
 
     def changed(self) -> None:
         """Note that an offer may have changed. Cheap enough to call for every request."""
@@ -134,7 +135,9 @@ class Advertiser:
         self._publish_digest()
 
     def _withdraw(self, models: list[str]) -> None:
-        gone = {model: Offer(model, next_version(self.advertised.pop(model).version), "gone") for model in models}
+        versions = {model: next_version(self.advertised.pop(model).version) for model in models}
+        gone = {model: Offer(model, version, "gone", is_leaving=self.is_leaving) for model, version in versions.items()}
+        self.left_with += gone.values() if self.is_leaving else ()
         self._withdrawn |= gone
         self._send(gone.values())
 

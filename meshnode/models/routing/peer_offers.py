@@ -15,13 +15,16 @@ import asyncio
 from collections import deque
 from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
+from pathlib import Path
 
 import structlog
 
 from channels.rng import chance
 from meshnode.core.decode_errors import UNDECODABLE
+from meshnode.core.fan_out import request_all
 from meshnode.errors import MeshError
 from meshnode.mesh import Member, Mesh
+from meshnode.models.endpoints.lost_models import GetLostModels, LastHost
 from meshnode.models.endpoints.registry import RemoteEndpoints
 from meshnode.models.routing.advertisements import GetOffers, Offer, digest_of, unpack_offers
 
@@ -31,6 +34,8 @@ FETCH_TIMEOUT_S = 5.0
 NEW_NODE_TIMEOUT_S = 2.0  # how long a request for an unknown model waits for offers that are on their way
 MAX_RECENT = 8
 MAX_LEFT = 1000
+SAVE_DELAY_S = 1.0
+ASKED_FOR_LOST = 3  # peers
 REPAIR_DELAY_S = 1.0  # gossip usually delivers the offers within this time of their digest
 #: Also 1 to 3 times this, per member: it outlasts the advertiser's delay, and spreads the requests to one node.
 REPAIR_DELAY_S_PER_MEMBER = 0.01
@@ -40,9 +45,12 @@ class PeerOffers:
     """Keeps `endpoints` up to date. on_available: receives the models that have become available on some node.
 
     names: live members' names by node id. legacy: the live members without a digest, as in earlier releases.
+    folder: stores the hosts of the models, which may start later than this node after a power loss.
     """
 
-    def __init__(self, mesh: Mesh, node_id: str, on_available: Callable[[Collection[str]], None]) -> None:
+    def __init__(
+        self, mesh: Mesh, node_id: str, on_available: Callable[[Collection[str]], None], folder: Path | None = None
+    ) -> None:
         self._mesh = mesh
         self._node_id = node_id
         self._on_available = on_available
@@ -55,6 +63,37 @@ class PeerOffers:
         self._recent: deque[str] = deque(maxlen=MAX_RECENT)  # members whose offers may be on their way
         self._has_stale = asyncio.Event()
         self._fetched = asyncio.Event()  # set after the initial fetch
+        self._folder = folder
+        self._saving: asyncio.TimerHandle | None = None
+        if folder is not None:
+            self.endpoints.lost.load(folder)
+            self.endpoints.on_change = self._save_soon
+
+    def _save_soon(self) -> None:
+        self._saving = self._saving or asyncio.get_running_loop().call_later(SAVE_DELAY_S, self._save)
+
+    def _save(self) -> None:
+        if self._saving is not None and self._folder is not None:
+            self._saving.cancel()
+            self._saving = None
+            self.endpoints.lost.save(self._folder, self.endpoints.hosts())
+
+    def close(self) -> None:
+        """Store any pending change, and no later one."""
+        self.endpoints.on_change = lambda: None
+        self._save()
+
+    async def is_lost(self, model: str) -> bool:
+        """Return whether a model's last host is down, as far as this node or the longest-running peers know."""
+        if not self.endpoints.lost.serving(model):
+            nodes = (one for one in self._members.values() if one.role == "node" and one.state == "alive")
+            oldest = [one.node_id for one in sorted(nodes, key=lambda one: one.started)[:ASKED_FOR_LOST]]
+            responses = await request_all(self._mesh, oldest, GetLostModels(model), timeout_s=NEW_NODE_TIMEOUT_S)
+            for hosts in responses.replies.values():
+                for offered, host in hosts.items():
+                    self.endpoints.lost.add(offered, LastHost(host.name, host.since))
+            return any(responses.replies.values())
+        return True
 
     def on_advertisement(self, node_id: str, payload: bytes) -> None:
         """Handle a gossiped advertisement."""
@@ -102,6 +141,7 @@ class PeerOffers:
             has_restarted = known is not None and known.started != member.started
             if has_restarted:  # its old offers would outrank the new ones if its clock was set back
                 self.endpoints.forget(member.node_id)
+                self.endpoints.lost.on_departure(member.name, is_permanent=False)
             is_new = has_restarted or change.before not in ("alive", member.state)
             if is_new or known is None or known.offers_digest != member.offers_digest:
                 self._update(member, is_new=is_new)
@@ -140,7 +180,11 @@ class PeerOffers:
 
     def _forget(self, member: Member) -> None:
         node_id = member.node_id
-        self.endpoints.forget(node_id, has_crashed=member.state == "dead")
+        is_permanent = member.state == "left" and (member.retiring or member.role == "client")
+        self.endpoints.forget(node_id, may_return=True)
+        self.endpoints.lost.on_departure(member.name, is_permanent=is_permanent)
+        if is_permanent and member.role == "node":
+            self.endpoints.on_change()
         self.names.pop(node_id, None)
         self._members.pop(node_id, None)
         self.legacy.discard(node_id)

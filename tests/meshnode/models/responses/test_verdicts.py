@@ -145,7 +145,7 @@ def test_crash_of_the_only_host_is_an_outage_until_the_model_returns() -> None:
         peers = RemoteEndpoints(None, lambda: names)
         dispatcher = ModelDispatcher({}.get, peers.of, lambda: names, None, None, peers.absence)
         peers.merge("1", [Offer("m", 1), Offer("openai/*", 1)])
-        peers.forget("1", has_crashed=True)
+        peers.forget("1", may_return=True)
         names.clear()
         with pytest.raises(Unreachable, match=r"box, the only node .* is down"):
             await dispatcher.ask(call("{}"))
