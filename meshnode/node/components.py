@@ -57,6 +57,9 @@ class _Workers(_NodeFeature):
         parts = self._parts
         parts.work.follow(parts.home.state, parts.variables.all)
         await parts.ecosystems.start(parts.home.state, parts.variables.all)
+        if parts.config.accept_apps is not None:
+            await parts.work.catch_up.check()  # before this node admits work
+            parts.supervisor.start("missed pushes", parts.work.catch_up.run)
 
     def withdraw(self) -> None:
         self._parts.work.withdraw()

@@ -42,6 +42,7 @@ from meshnode.programs.tasks.tool_calls import ToolRouter
 from meshnode.state.notify_workers import VariablePusher
 from meshnode.usage import Tally, Use
 from meshnode.workers.deploy.build_check import check_builds
+from meshnode.workers.deploy.catch_up import CatchUp
 from meshnode.workers.deploy.initial_app import PendingApp
 from meshnode.workers.deploy.receiver import DEFAULT_APP, AppReceiver, open_app_store
 from meshnode.workers.deploy.reload import Reload, Reloaded
@@ -81,9 +82,16 @@ class TaskService:
         self._run_workers = RunWorkers(config, mesh, self._app_store, self._start_beside)
         self._models = Tally()  # of all pools
         self._receiver = AppReceiver(
-            mesh, self._app_store, self._load_from, self._folders, self._check_builds, uses_default=config.app is None
+            mesh,
+            self._app_store,
+            self._load_from,
+            self._folders,
+            self._check_builds,
+            uses_default=config.app is None,
+            unload=self._stop_serving,
         )
         self._receiver.serve()
+        self.catch_up = CatchUp(mesh, self._receiver)
         self._mesh = mesh
         self._variables: State | None = None
         self._read_variables: Callable[[], Mapping[str, Any]] = dict
@@ -181,20 +189,27 @@ class TaskService:
             if folder is not None:
                 raise
             log.warning("this node is waiting for an app: `meshnode app push`", why=str(error))
+        await self._switch(folder, None if workers is None else (app, host, workers))
+        return Reloaded("", []) if workers is None else Reloaded(workers.pool.version, sorted(workers.pool.programs()))
+
+    async def _stop_serving(self) -> None:
+        await self._switch(self._folder, None)
+
+    async def _switch(self, folder: Path | None, loaded: tuple[App, ProcessHost, Workers] | None) -> None:
         before, old_host, old_pool, old_pushing = self._folder, self._host, self._pool, self._pushing
         if old_host is not None:
             self._hosts.discard(old_host)
         self._set_folder(folder)
-        if workers is None:
+        if loaded is None:
             self._unload()
         else:
+            app, host, workers = loaded
             self._app, self._offers = app, True
             self._hosts.add(host)
             self._host, self._pool, self._pushing = host, workers.pool, workers.pushing
         self.advertise()
         if old_host is not None and old_pool is not None:
             await self._run_workers.retire(before, old_host, Workers(old_pool, old_pushing))
-        return Reloaded("", []) if workers is None else Reloaded(workers.pool.version, sorted(workers.pool.programs()))
 
     async def _check_builds(self, folder: Path) -> None:
         app = self._app or PendingApp(DEFAULT_APP)
@@ -272,6 +287,8 @@ class TaskService:
         # A client runs its current declarations; a node runs those it advertised.
         is_live = self._app is not None and (self._runs_own or not self._offers)
         programs = self._app.offered if self._app is not None and is_live else self._offered
+        if self._receiver.problem and self._pool is None:
+            raise UnknownMethod(self._receiver.problem)
         if self._app is None or message.program not in programs:
             raise self._unknown(message.program, programs)
         is_job = message.code is not None and message.code.is_job
@@ -411,6 +428,8 @@ class TaskService:
         trouble: why it accepts no work. problem: build errors of individual programs.
         """
         if self._pool is None:
+            if self._receiver.problem:
+                return {"status": "degraded", "problem": hide_in_text(self._receiver.problem)}
             waits = "no app runs here yet; deploy one with `meshnode app push`"
             return {"status": "degraded", "problem": waits} if self._is_awaited() else {}
         stats, trouble = self._pool.statistics(), self._pool.trouble

@@ -2,6 +2,7 @@
 
     DIR/lock                      held by the running node
     DIR/state.json                the current and previous app; replaced atomically
+    DIR/pushes.json               the pushes and rollbacks that absent hosts may have missed
     DIR/retained.json             older apps, each with the runs that may still use it
     DIR/000007-9f2c31d0a4be/      an app's files
     DIR/000007-9f2c31d0a4be.json  its manifest, for incremental pushes
@@ -39,6 +40,8 @@ from meshnode.shipping.verified_files import write_verified
 STATE = "state.json"
 LOCK = "lock"
 RETAINED = "retained.json"
+PUSHES = "pushes.json"
+MAX_PUSHES = 16
 _ENTRY = re.compile(r"([0-9]{6,})-([0-9a-f]{12})(\.json)?")
 
 
@@ -66,18 +69,46 @@ class AppStoreState(msgspec.Struct, frozen=True):
     previous: Deployment | None = None
 
 
+class Push(msgspec.Struct, frozen=True):
+    """A push or rollback, as its sender addressed it.
+
+    serial: orders them; microseconds of Unix time, or more. tags: of the hosts it is for; None if it named hosts.
+    Each host fills in the outcome. digest: its app afterwards; empty for its own. has_default: that has `app.py`.
+    """
+
+    serial: int
+    tags: dict[str, str] | None = None
+    skip_build: bool = False
+    digest: str = ""
+    has_default: bool = False
+
+
+class PushLog(msgspec.Struct, frozen=True):
+    """serial: of the last push that reached this host. pushes: the latest one to each set of tags."""
+
+    serial: int = 0
+    pushes: list[Push] = []
+
+
+def has_default_app(files: Sequence[File]) -> bool:
+    """Return whether files have the module that a host without the setting `app` loads."""
+    return any(one.path in ("app.py", "app/__init__.py") for one in files)
+
+
 class AppStore:
     """The apps stored in one directory, created if missing. All methods block. Raises ConfigError."""
 
     def __init__(self, root: Path) -> None:
         self.root = root.absolute()
         self._held: IO[bytes] | None = None
+        self.created = time.time()
         try:
             self.root.mkdir(mode=0o700, parents=True, exist_ok=True)
             if self.root.stat().st_mode & (stat.S_IWGRP | stat.S_IWOTH):
                 raise ConfigError(f"{root}: writable by other users, who could run code as you; chmod go-w {root}")
             self.state = self._read_state()
             self._retained = self._read_retained()
+            self.log = self._read_log()
         except OSError as error:
             raise ConfigError(f"{root}: cannot store apps there: {error.strerror}") from None
 
@@ -90,6 +121,7 @@ class AppStore:
             held.close()
             raise ConfigError(f"{self.root}: another node stores its apps there; choose another directory") from None
         self._held = held
+        self.created = os.fstat(held.fileno()).st_mtime  # nothing writes to it
         self.prune()
 
     def release(self) -> None:
@@ -102,6 +134,11 @@ class AppStore:
         """The current app's folder, or None if no pushed app is current."""
         return self.root / self.state.current.folder if self.state.current is not None else None
 
+    @property
+    def digest(self) -> str:
+        """The current app's digest; empty if no pushed app is current."""
+        return "" if self.state.current is None else self.state.current.digest
+
     def files(self) -> list[File]:
         """Return the current app's files that are unmodified since the push."""
         current = self.state.current
@@ -113,6 +150,29 @@ class AppStore:
             if data is not None:
                 found.append(one)
         return found
+
+    def content(self, digest: str) -> list[File]:
+        """Return a stored app's files with their data. Raises InvalidInput if it is gone or was modified."""
+        name = "" if (folder := self.find([digest])) is None else folder.name
+        files = [msgspec.structs.replace(one, data=self._bytes_of(name, one)) for one in self._manifest(name)]
+        if not name or not files or any(one.data is None for one in files):
+            raise InvalidInput("this host no longer has the files of that push; push again")
+        return files
+
+    def record(self, push: Push, *, is_applied: bool, undone: Deployment | None = None) -> None:
+        """Add a push to the log. undone: the app that it has rolled back. Raises MeshError on a disk error."""
+        pushes, current = self.log.pushes, self.state.current
+        if is_applied and undone is not None:
+            pushes = [one for one in pushes if one.digest != undone.digest]
+        if is_applied and push.tags is not None:
+            pushes = [one for one in pushes if not push.tags.items() <= (one.tags or {}).items()]
+            has_default = current is None or has_default_app(self._manifest(current.folder))
+            pushes.append(msgspec.structs.replace(push, digest=self.digest, has_default=has_default))
+        self.log = PushLog(max(push.serial, self.log.serial), pushes[-MAX_PUSHES:])
+        try:
+            write_atomic(self.root / PUSHES, msgspec.json.encode(self.log))
+        except OSError as error:
+            raise MeshError(f"{self.root}: {error.strerror}") from None
 
     def write(self, files: Sequence[File], sender: str) -> tuple[Deployment, FileChanges]:
         """Write a new app folder without activating it.
@@ -222,6 +282,13 @@ class AppStore:
 
     def _listing_of(self, folder: str) -> Path:
         return self.root / f"{folder}.json"
+
+    def _read_log(self) -> PushLog:
+        path = self.root / PUSHES
+        try:
+            return msgspec.json.decode(path.read_bytes(), type=PushLog) if path.exists() else PushLog()
+        except UNDECODABLE:
+            raise ConfigError(f"{path} can't be read; move it, or name another directory in --accept-apps") from None
 
     def _read_retained(self) -> dict[str, list[str]]:
         path = self.root / RETAINED

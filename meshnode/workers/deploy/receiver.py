@@ -2,13 +2,15 @@
 
     write a new folder -> build its programs -> new workers load it -> update state.json -> old workers drain -> prune
 
-A crash before the update leaves the old app active. Concurrent pushes are rejected.
+A crash before the update leaves the old app active. Concurrent pushes are rejected. See also `catch_up`.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Collection
+import time
+from collections.abc import Awaitable, Callable, Collection, Coroutine
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar
 
@@ -21,8 +23,8 @@ from meshnode.core.host.setup_advice import start_with
 from meshnode.errors import ConfigError, InvalidInput, MeshError, Overloaded
 from meshnode.mesh import Caller, Mesh, Request
 from meshnode.shipping.bundle import File
-from meshnode.workers.deploy.app_store import AppStore, Deployment, FileChanges
-from meshnode.workers.deploy.reload import Reloaded
+from meshnode.workers.deploy.app_store import AppStore, Deployment, FileChanges, Push
+from meshnode.workers.deploy.reload import TIMEOUT_S, Reloaded
 
 if TYPE_CHECKING:
     from meshnode.core.config.node import Config
@@ -37,7 +39,7 @@ DEFAULT_APP = "app:app"
 class DeployStatus(msgspec.Struct, array_like=True, frozen=True):
     """A host's deployment status. digests: its unmodified files by path. previous: the rollback target.
 
-    uses_default: it has no app of its own, and loads `DEFAULT_APP`.
+    uses_default: it has no app of its own, and loads `DEFAULT_APP`. serial, pushes: see `PushLog`.
     """
 
     accepts: bool
@@ -45,6 +47,9 @@ class DeployStatus(msgspec.Struct, array_like=True, frozen=True):
     current: Deployment | None = None
     previous: Deployment | None = None
     uses_default: bool = False
+    serial: int = 0
+    pushes: list[Push] = []
+    is_deploying: bool = False
 
 
 class GetDeployStatus(Request[DeployStatus], array_like=True, frozen=True):
@@ -74,6 +79,7 @@ class DeployApp(Request[DeployResult], array_like=True, frozen=True):
 
     files: list[File]
     skip_build: bool = False  # only load the app
+    push: Push | None = None  # earlier releases send none
 
 
 class RollBackApp(Request[DeployResult], array_like=True, frozen=True):
@@ -82,6 +88,17 @@ class RollBackApp(Request[DeployResult], array_like=True, frozen=True):
     command: ClassVar[str] = "mesh.app.back"
     channel: ClassVar[ChannelName] = "coordination"
     reply: ClassVar[type[DeployResult]] = DeployResult
+
+    push: Push | None = None
+
+
+class FetchApp(Request[list[File]], array_like=True, frozen=True):
+    """Request for the files of a pushed app. Fails with InvalidInput if the host no longer has them."""
+
+    command: ClassVar[str] = "mesh.app.fetch"
+    reply: ClassVar[Any] = list[File]
+
+    digest: str
 
 
 def not_accepting() -> InvalidInput:
@@ -110,6 +127,7 @@ class AppReceiver:
 
     load(folder): reloads the workers from that folder; None is the host's own app, or none at all.
     in_use(): the folders that workers still run from. check(folder): raises unless its programs build.
+    unload(): stops offering programs until the next load. problem: why it has done that.
     """
 
     def __init__(
@@ -121,7 +139,11 @@ class AppReceiver:
         check: Callable[[Path], Awaitable[None]],
         *,
         uses_default: bool = False,
+        unload: Callable[[], Awaitable[None]] = lambda: asyncio.sleep(0),
     ) -> None:
+        self._unload = unload
+        self.problem = ""
+        self._catching_up: tuple[int, asyncio.Task[DeployResult]] | None = None  # the latest, with its serial number
         self._uses_default = uses_default
         self._mesh = mesh
         self._store = store
@@ -142,36 +164,122 @@ class AppReceiver:
         self._mesh.serve(GetDeployStatus, self._status)
         self._mesh.serve(DeployApp, self._deploy)
         self._mesh.serve(RollBackApp, self._roll_back)
+        self._mesh.serve(FetchApp, self._fetch)
+
+    def is_idle(self) -> bool:
+        """Return whether this host accepts pushes, and is not deploying one."""
+        return self._store is not None and self._deploying is None
+
+    def has_missed(self, push: Push) -> bool:
+        """Return whether a peer's push was for this host too, and is later than all that have reached it."""
+        if (store := self._store) is None:
+            return False
+        # A host that no push has reached keeps its own app, unless it already accepted apps at the time.
+        since = store.created if store.state.current is None else store.state.current.at
+        return (
+            push.serial > (store.log.serial or since * 1e6)
+            and (push.tags or {}).items() <= self._mesh.me.tags.items()
+            and (push.has_default or not self._uses_default)
+        )
+
+    async def fall_behind(self, push: Push) -> None:
+        """Stop serving an app that a missed push has replaced."""
+        if self._store is not None and push.digest != self._store.digest and not self.problem:
+            self.problem = "this host missed an app push, and serves no program until it has caught up"
+            log.warning(self.problem)
+            await self._unload()
+
+    async def catch_up(self, peer: str, push: Push) -> None:
+        """Apply a missed push with a peer's files. Raises AppError if they do not build, or another MeshError."""
+        store = self._accepting()
+
+        async def take() -> DeployResult:
+            try:
+                if push.digest == store.digest and not self.problem:  # such as a push and its rollback
+                    result = DeployResult(self._mesh.me.app, sorted(self._mesh.me.programs))
+                elif not push.digest:
+                    result = await self._run(store, None, FileChanges())
+                else:
+                    files = await self._mesh.request(peer, FetchApp(push.digest), timeout_s=TIMEOUT_S)
+                    result = await self._take(store, files, peer, push.skip_build)
+            except MeshError as error:
+                self.problem = f"this host missed an app push, and cannot catch up: {error}; fix that, and push again"
+                await self._unload()
+                raise
+            await self._record(store, push, is_applied=True)
+            return result
+
+        if self.has_missed(push):
+            self._catching_up = push.serial, (task := self._start(take()))
+            await asyncio.shield(task)
+
+    async def _fetch(self, message: FetchApp, _: Caller) -> list[File]:
+        if self._store is None:
+            raise not_accepting()
+        return await asyncio.to_thread(self._store.content, message.digest)
 
     async def _status(self, message: GetDeployStatus, _: Caller) -> DeployStatus:
         if self._store is None:
             return DeployStatus(False)
         files = await asyncio.to_thread(self._store.files) if message.files else []
-        state = self._store.state
+        state, pushed, is_deploying = self._store.state, self._store.log, self._deploying is not None
         digests = {one.path: one.digest for one in files}
-        return DeployStatus(True, digests, state.current, state.previous, self._uses_default)
+        return DeployStatus(
+            True, digests, state.current, state.previous, self._uses_default, pushed.serial, pushed.pushes, is_deploying
+        )
 
     async def _deploy(self, message: DeployApp, caller: Caller) -> DeployResult:
-        store = self._accepting()
-        sender = next((one.name for one in self._mesh.members() if one.node_id == caller.peer), caller.peer)
+        return await self._apply(
+            message, lambda store: self._take(store, message.files, caller.peer, message.skip_build)
+        )
 
-        async def take() -> DeployResult:
-            deployment, changes = await asyncio.to_thread(store.write, message.files, sender)
-            return await self._run(store, deployment, changes, None if message.skip_build else self._check)
+    async def _take(self, store: AppStore, files: list[File], peer: str, skip_build: bool) -> DeployResult:
+        sender = next((one.name for one in self._mesh.members() if one.node_id == peer), peer)
+        deployment, changes = await asyncio.to_thread(store.write, files, sender)
+        return await self._run(store, deployment, changes, None if skip_build else self._check)
 
-        return await self._run_exclusive(take())
-
-    async def _roll_back(self, _: RollBackApp, __: Caller) -> DeployResult:
-        store = self._accepting()
-        previous = store.state.previous
-        if previous is None and store.state.current is None:
-            raise InvalidInput("this host has no earlier app to roll back to")
-
-        async def back() -> DeployResult:
+    async def _roll_back(self, message: RollBackApp, _: Caller) -> DeployResult:
+        async def back(store: AppStore) -> DeployResult:
+            previous = store.state.previous
+            if previous is None and store.state.current is None:
+                raise InvalidInput("this host has no earlier app to roll back to")
             changes = await asyncio.to_thread(store.changes_to, previous)
             return await self._run(store, previous, changes)
 
-        return await self._run_exclusive(back())
+        return await self._apply(message, back)
+
+    async def _apply(
+        self, message: DeployApp | RollBackApp, work: Callable[[AppStore], Awaitable[DeployResult]]
+    ) -> DeployResult:
+        """Run a push or rollback to completion, even if the caller disconnects."""
+        push = message.push or Push(time.time_ns() // 1000)
+        if self._catching_up is not None:
+            serial, task = self._catching_up
+            with suppress(MeshError):
+                result = await asyncio.shield(task)
+                if serial == push.serial:  # a faster peer has passed it on
+                    return result
+        store = self._accepting()
+        # A sender of an earlier release does not say whom it addresses, so no host may restore what it replaces.
+        undone = store.state.current if isinstance(message, RollBackApp) or message.push is None else None
+
+        async def run() -> DeployResult:
+            try:
+                result = await work(store)
+            except MeshError:
+                if not self.problem:
+                    await self._record(store, push, is_applied=False)  # its sender reports that, so it is not missed
+                raise
+            await self._record(store, push, is_applied=True, undone=undone)
+            return result
+
+        return await asyncio.shield(self._start(run()))
+
+    async def _record(self, store: AppStore, push: Push, *, is_applied: bool, undone: Deployment | None = None) -> None:
+        try:
+            await asyncio.to_thread(store.record, push, is_applied=is_applied, undone=undone)
+        except MeshError as error:
+            log.warning("cannot store the list of app pushes", error=str(error))
 
     def _accepting(self) -> AppStore:
         if self._store is None:
@@ -180,11 +288,10 @@ class AppReceiver:
             raise Overloaded("this host is already deploying another app", retry_after_s=5.0)
         return self._store
 
-    async def _run_exclusive(self, work: Any) -> DeployResult:
-        """Run a deployment to completion, even if the caller disconnects."""
+    def _start(self, work: Coroutine[Any, Any, DeployResult]) -> asyncio.Task[DeployResult]:
         self._deploying = asyncio.get_running_loop().create_task(work)
         self._deploying.add_done_callback(self._done)
-        return await asyncio.shield(self._deploying)
+        return self._deploying
 
     def _done(self, taking: asyncio.Task[DeployResult]) -> None:
         self._deploying = None
@@ -210,6 +317,7 @@ class AppReceiver:
                 raise
         finally:
             await asyncio.to_thread(store.prune, self._in_use())
+        self.problem = ""
         log.info(
             "app deployed",
             sender=deployment and deployment.sender,

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Any
 
@@ -13,6 +14,7 @@ from meshnode.core.host.setup_advice import start_with
 from meshnode.errors import InvalidInput, MeshError, UnknownMethod
 from meshnode.mesh import Member, Mesh
 from meshnode.shipping.bundle import File, check
+from meshnode.workers.deploy.app_store import Push, has_default_app
 from meshnode.workers.deploy.receiver import (
     DEFAULT_APP,
     DeployApp,
@@ -42,15 +44,16 @@ async def push(
     check(files)
     semaphore = asyncio.Semaphore(max(1, MAX_IN_FLIGHT_BYTES // max(1, sum(one.size for one in files))))
 
-    async def send(member: Member, status: DeployStatus) -> DeployResult:
+    async def send(member: Member, status: DeployStatus, order: Push) -> DeployResult:
         known = status.digests
         lacking = [
             one if known.get(one.path) != one.digest else msgspec.structs.replace(one, data=None) for one in files
         ]
         async with semaphore:
-            return await mesh.request(member.node_id, DeployApp(lacking, skip_build), timeout_s=TIMEOUT_S)
+            message = DeployApp(lacking, skip_build, msgspec.structs.replace(order, skip_build=skip_build))
+            return await mesh.request(member.node_id, message, timeout_s=TIMEOUT_S)
 
-    has_default = any(one.path in ("app.py", "app/__init__.py") for one in files)
+    has_default = has_default_app(files)
     return await _each(mesh, to, tags, send, lambda _: has_default)
 
 
@@ -60,7 +63,7 @@ async def roll_back(mesh: Mesh, to: Sequence[str], tags: Mapping[str, str]) -> l
         mesh,
         to,
         tags,
-        lambda member, _: mesh.request(member.node_id, RollBackApp(), timeout_s=TIMEOUT_S),
+        lambda member, _, order: mesh.request(member.node_id, RollBackApp(order), timeout_s=TIMEOUT_S),
         lambda status: bool(status.current or status.previous),
     )
 
@@ -85,7 +88,7 @@ async def _each(
     mesh: Mesh,
     to: Sequence[str],
     tags: Mapping[str, str],
-    request: Callable[[Member, DeployStatus], Awaitable[DeployResult]],
+    request: Callable[[Member, DeployStatus, Push], Awaitable[DeployResult]],
     concerns: Callable[[DeployStatus], bool],
 ) -> list[HostResult]:
     """Send a request to the chosen hosts. One without an app of its own gets it only if named, or if `concerns`."""
@@ -104,6 +107,8 @@ async def _each(
     if not hosts:
         advice = f"{start_with('--accept-apps DIR', 'hosts')}, and with --app unless the app is {DEFAULT_APP}"
         raise InvalidInput(f"no matching host accepts apps; {advice}")
+    serials = (status.serial + 1 for _, status in hosts if isinstance(status, DeployStatus))
+    order = Push(max([time.time_ns() // 1000, *serials]), None if to else dict(tags))
 
     async def result_of(member: Member, status: DeployStatus | MeshError) -> HostResult:
         try:
@@ -111,7 +116,7 @@ async def _each(
                 raise status
             if not status.accepts:
                 raise not_accepting()
-            result = await request(member, status)
+            result = await request(member, status, order)
         except MeshError as error:
             return {"host": member.name, "error": str(error)}
         changes = msgspec.structs.asdict(result.changes)

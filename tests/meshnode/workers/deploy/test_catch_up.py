@@ -1,0 +1,73 @@
+"""Hosts that were absent during a push or rollback."""
+
+from types import SimpleNamespace
+
+import pytest
+
+from meshnode.errors import MeshError
+from meshnode.shipping.bundle import file_of
+from meshnode.workers.deploy.app_store import AppStore, Push
+from meshnode.workers.deploy.receiver import DeployApp, RollBackApp
+from meshnode.workers.deploy.sender import push, roll_back
+from tests.meshnode.jobs.test_jobs import lab as lab
+from tests.meshnode.workers.deploy.test_receiver import Host
+from tests.support.waiting import until
+
+APP = """
+import os, meshnode
+assert not ({fails} and "/b/" in os.path.abspath(__file__)), "a package is missing"
+app = meshnode.App()
+app.program("qa")(lambda: lambda inputs: {{"answer": {answer!r}}})
+"""
+
+
+def files(answer, *, fails_on_b=False):
+    return [file_of("app.py", APP.format(answer=answer, fails=fails_on_b).encode())]
+
+
+@pytest.mark.slow
+@pytest.mark.real_workers
+async def test_a_returning_host_catches_up_or_stops_serving(lab):
+    a = await lab.start("a")
+
+    async def return_after(change):
+        await lab.nodes.running.pop("b").stop()
+        await until(lambda: [one.name for one in a.members() if one.state == "alive"] == ["a"])
+        assert [one.get("error") for one in await change()] == [None]
+        return await lab.start("b", voter="never")
+
+    async def answer_of(node):
+        await until(lambda: node.mesh.me.programs)
+        return (await node.programs.call("qa", {}, distributed=False)).prediction["answer"]
+
+    await lab.start("b", voter="never")
+    await push(a.mesh, files("first"), (), {})
+    assert await answer_of(await return_after(lambda: push(a.mesh, files("fix"), (), {}))) == "fix"
+    assert await answer_of(await return_after(lambda: roll_back(a.mesh, (), {}))) == "first"
+    assert await answer_of(await return_after(lambda: push(a.mesh, files("canary"), ["a"], {}))) == "first"
+    b = await return_after(lambda: push(a.mesh, files("broken", fails_on_b=True), (), {}))
+    await until(lambda: "a package is missing" in b.health()["workers"]["problem"])
+    with pytest.raises(MeshError):
+        await b.programs.call("qa", {}, distributed=False)
+    await push(a.mesh, files("last"), (), {})
+    assert (await answer_of(b), b.health()["workers"]["status"]) == ("last", "ok")
+
+
+async def test_a_host_misses_only_later_pushes_that_were_meant_for_it(tmp_path):
+    peer, host = Host(AppStore(tmp_path / "peer")), Host(store := AppStore(tmp_path / "host"))
+    host.me = SimpleNamespace(tags={"site": "x"})
+    now = int(store.created * 1e6)
+
+    async def missed_after(message):
+        await peer.ask(message)
+        return [one.serial - now for one in AppStore(tmp_path / "peer").log.pushes if host.hosting.has_missed(one)]
+
+    assert await missed_after(DeployApp(files("before it joined"), push=Push(now - 1, {}))) == []
+    assert await missed_after(DeployApp(files("to all"), push=Push(now + 1, {}))) == [1]
+    assert await missed_after(DeployApp(files("to another site"), push=Push(now + 2, {"site": "y"}))) == [1]
+    assert await missed_after(DeployApp(files("to its site"), push=Push(now + 3, {"site": "x"}))) == [1, 3]
+    assert await missed_after(RollBackApp(Push(now + 4))) == [1]  # undone on the hosts that took it
+    await host.ask(DeployApp(files("to this host"), push=Push(now + 5)))
+    assert await missed_after(DeployApp(files("to the peer"), push=Push(now + 6))) == []
+    for one in (peer, host):
+        await one.hosting.close()
