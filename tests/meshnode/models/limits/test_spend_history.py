@@ -94,6 +94,29 @@ async def test_recorded_spend_is_not_mistaken_for_interrupted_requests(tmp_path:
     assert after - before.money == 70
 
 
+SWEEP = "sweep-0123456789"
+
+
+@pytest.mark.parametrize(
+    ("runs", "inner_run"), [([SWEEP], ""), ([SWEEP, f"{SWEEP}.1"], ""), ([SWEEP, "inner"], "inner")]
+)
+async def test_nested_accounts_report_an_interrupted_request_once(
+    tmp_path: Path, runs: list[str], inner_run: str
+) -> None:
+    with closing(SpendRecords(tmp_path)) as spending:
+        checkpoint = SpendCheckpoint(spending.database, spending.write)
+        checkpoint.begin(1)
+        checkpoint.exclude(f"run {inner_run}")
+        for run in runs:
+            checkpoint.keep(f"run {run}", 7, 100)
+        spending.record("gpt", Origin(run=f"{SWEEP}.1", inner_run=inner_run), Usage(9), 30)
+        spending.write()
+        for _ in range(2):  # restarts
+            assert SpendCheckpoint(spending.database, spending.write).before() is not None
+            sums = spending.sums("run", 0)
+            assert (sum(one.reported for one in sums), sum(one.cut_off for one in sums)) == (30, 70)
+
+
 async def test_a_peer_gets_old_records_again_after_a_restart_but_not_after_a_nap(
     nodes: Nodes, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -1,0 +1,88 @@
+"""Requests for a run that has ended, and hosts whose release would ignore a run's budget."""
+
+import pytest
+
+from consensus.machines.runs import ClaimRun, ControlRun, Copy, CreateRun, ReportRun, RunSpec
+from meshnode.errors import BudgetUsedUp, UnknownMethod, Unreachable
+from meshnode.evaluation.scheduler.messages import RunTask
+from meshnode.models.limits.run_budget import commit_budget, within_budget
+from meshnode.models.node_services import DirectRequest
+from meshnode.models.request_types import Call, Origin
+from meshnode.node import listeners
+from meshnode.node.payer import Payer
+from meshnode.programs.app import App
+from tests.meshnode.models.stub import Stub, chat_handler
+from tests.support.waiting import until
+
+SWEEP = "sweep-0123456789"
+
+
+def call(run, **fields):
+    return Call("small", "chat", b'{"messages": [], "max_tokens": 2}', origin=Origin(run=run), **fields)
+
+
+def priced(stub):
+    return {"small": {"base": stub.base, "price_input": 1, "price_output": 1}}
+
+
+async def test_a_detached_run_spends_only_until_it_ends_and_again_once_it_is_resumed(nodes):
+    async with Stub(chat_handler("yes")) as stub:
+        host, other = await nodes.start("host", models=priced(stub)), await nodes.start("other")
+        copy, propose = Copy("store", "absent"), other.mesh.state.propose
+
+        async def status_after(command):
+            await propose(command)
+            if not isinstance(command, ControlRun) or command.action not in ("resume", "retry"):
+                await host.mesh.state.barrier("linearizable")
+            return (await other.models.ask(call("r"))).status
+
+        assert await status_after(CreateRun("r", RunSpec("evaluation", "qa", "exact", 1), (copy,))) == 200
+        for epoch, (end, resume) in enumerate([("failed", "resume"), ("done", "retry")]):
+            await propose(ClaimRun("r", epoch, copy))
+            assert await status_after(ReportRun("r", epoch + 1, end)) == 402
+            assert await status_after(ControlRun("r", resume)) == 200
+        assert [await status_after(ControlRun("r", action)) for action in ("cancel", "delete")] == [402, 402]
+        with pytest.raises(BudgetUsedUp, match="has ended"):
+            await other.models.direct.admit(DirectRequest(call("r")))
+        assert len(stub.asked) == 3
+
+
+async def test_what_an_attached_run_leaves_behind_spends_nothing_until_it_is_resumed(nodes):
+    app = App()
+    app.program("qa")(lambda: lambda inputs: {"answer": "yes"})
+    async with Stub(chat_handler("yes")) as stub:
+        await nodes.start("host", models=priced(stub))
+        worker = await nodes.start("worker", app=app)
+        for budget_usd, status in ((1.0, 402), (None, 200)):
+            async with within_budget(worker.mesh, "r", budget_usd):
+                assert (await worker.models.ask(call("r"))).status == 200
+            await nodes["host"].mesh.state.barrier("linearizable")
+            assert (await worker.models.ask(call("r"))).status == status
+        result = await worker.evaluate("qa", [{"answer": "yes"}], budget_usd=1, keep=True)
+        await nodes["host"].mesh.state.barrier("linearizable")
+        assert (await worker.models.ask(call(result.run))).status == 402
+        # A node learns of the budget from a task.
+        async with within_budget(nodes["host"].mesh, "remote", 1.0):
+            await nodes["host"].mesh.request("worker", RunTask("qa", b"\x80", run_id="remote"))
+        assert (await worker.models.ask(call("remote"))).status == 402
+
+
+async def test_a_host_that_would_ignore_the_budget_gets_no_request_and_no_task(nodes, monkeypatch):
+    async with Stub(chat_handler("old")) as old_stub, Stub(chat_handler("new")) as new_stub:
+        node = await nodes.start("a")
+        with monkeypatch.context() as patch:
+            patch.setattr(listeners, "PROTOCOL_LEVEL", 0)
+            old = await nodes.start("old", models=priced(old_stub))
+        await until(node.models.offers)
+        await commit_budget(node.mesh, SWEEP, 1.0, 0.0)
+        with pytest.raises(Unreachable, match=f"old/small: .* budget of run {SWEEP}; upgrade it"):
+            await node.models.ask(call(f"{SWEEP}.1", has_fallback=True))
+        await nodes.start("new", models=priced(new_stub))
+        await until(lambda: len(node.models.offers()) == 2)
+        for _ in range(6):
+            await node.models.ask(call(f"{SWEEP}.1"))
+        assert (len(old_stub.asked), len(new_stub.asked)) == (0, 6)
+        payer = Payer(node.node_id)
+        payer.job = f"{SWEEP}.1"
+        with pytest.raises(UnknownMethod, match="cannot enforce the budget of a sweep"):
+            payer.charge(RunTask("qa", b""), old.mesh.me)
