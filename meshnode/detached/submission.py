@@ -30,6 +30,7 @@ from meshnode.evaluation.options import DetachedOptions, validated
 from meshnode.evaluation.run_writer import user_at_host
 from meshnode.evaluation.scheduler.code_view import view_for
 from meshnode.mesh import Mesh
+from meshnode.models.limits.run_budget import account_of_run
 from meshnode.programs.tasks.run_code import CODE
 from meshnode.storage.copies import Delta, Part, fence_of
 from meshnode.storage.growth_limit import FULL
@@ -78,6 +79,7 @@ class Submitter:
 
     async def submit(self, kind: RunKind, program: str, examples: Examples, given: Mapping[str, Any]) -> str:
         """Submit a run. Returns its id once its inputs and record are durable."""
+        await self.require_outside_budgeted_job()
         if kind.prepare is None:
             raise InvalidInput(f"a run of the kind {kind.name!r} has its own way to be submitted; use that")
         options = {name: value for name, value in given.items() if value is not None}
@@ -85,6 +87,16 @@ class Submitter:
         settings = {name: value for name in DetachedOptions.__annotations__ if (value := options.pop(name, None))}
         prepared = await kind.prepare(Submission(self._mesh, self._placement, program, examples, options, given))
         return await self._store(prepared, {**settings, **prepared.settings})
+
+    async def require_outside_budgeted_job(self) -> None:
+        """Raise InvalidInput inside a job with a budget, which cannot cover a run that may outlive it."""
+        if job := self._engine.enclosing_job:
+            await self._mesh.state.barrier("linearizable")
+            if any(self._mesh.state.machine.ledger.rules(account_of_run(one)) for one in (job, sweep_of(job))):
+                raise InvalidInput(
+                    f"the budget of job {job} cannot cover a detached run, a job or a sweep; run it attached, or "
+                    "submit it from outside the job"
+                )
 
     async def commit(
         self,

@@ -94,6 +94,7 @@ class Jobs:
     async def submit_stream(self, request: JobRequest, content: AsyncIterable[bytes]) -> JobHandle:
         """Submit a job whose files arrive as a stream: their contents, concatenated in the order of the project."""
         request.check()
+        await self._detached.submitter.require_outside_budgeted_job()
         if request.each:
             raise InvalidInput("`each` makes a sweep; use jobs.sweep, or POST /sweeps")
         return await self._submit(request, content)
@@ -116,6 +117,7 @@ class Jobs:
     async def sweep_stream(self, request: JobRequest, content: AsyncIterable[bytes]) -> SweepHandle:
         """Submit a sweep whose files arrive as for `submit_stream`. A failure cancels the members so far."""
         request.check()
+        await self._detached.submitter.require_outside_budgeted_job()
         members, sweep = request.members(), SweepHandle(self._mesh, self._detached, f"sweep-{secrets.token_hex(5)}")
         await self._check_sweep(sweep, request, len(members))
         reused = {} if request.reuse is None else await self._counterparts(request.reuse, members)

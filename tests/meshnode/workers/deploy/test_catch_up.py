@@ -5,7 +5,9 @@ from types import SimpleNamespace
 import pytest
 
 from meshnode.errors import MeshError
+from meshnode.programs.app import App
 from meshnode.shipping.bundle import file_of
+from meshnode.workers.deploy import initial_app
 from meshnode.workers.deploy.app_store import AppStore, Push
 from meshnode.workers.deploy.receiver import DeployApp, RollBackApp
 from meshnode.workers.deploy.sender import push, roll_back
@@ -27,7 +29,14 @@ def files(answer, *, fails_on_b=False):
 
 @pytest.mark.slow
 @pytest.mark.real_workers
-async def test_a_returning_host_catches_up_or_stops_serving(lab):
+async def test_a_returning_host_catches_up_or_stops_serving(lab, monkeypatch):
+    async def load_aside(location, folder):  # a node also imports its app, which must not stay in this process
+        app = App()
+        app._loaded_from = location
+        app.program("qa")(lambda: None)
+        return app
+
+    monkeypatch.setattr(initial_app, "load_app_aside", load_aside)
     a = await lab.start("a")
 
     async def return_after(change):
