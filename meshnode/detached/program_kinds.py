@@ -170,7 +170,8 @@ async def _prepare_selection(engine: Engine, submission: Submission) -> Prepared
 
 
 async def _select(engine: Engine, run: Resumption) -> Selection:
-    live, options = run.live, run.options | {"run": run.record.run_id, "store": run.store}
+    live = run.live
+    options: dict[str, Any] = {**run.options, "run": run.record.run_id, "store": run.store}
 
     def on_progress(progress: RoundProgress) -> None:
         live.details = {"round": plain(progress), "waiting": None if progress.phase == "local" else progress.reason}
