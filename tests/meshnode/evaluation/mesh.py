@@ -17,6 +17,7 @@ from meshnode.evaluation.metrics.arguments import Fields
 from meshnode.evaluation.results import EvaluationResult
 from meshnode.evaluation.scheduler.messages import RunTask, TaskError, TaskReply
 from meshnode.mesh import Member, MemberChange, MemberState, Mesh
+from tests.meshnode.current_release import TRAITS, inspection_reply
 from tests.meshnode.instant_state import InstantState
 from tests.support.waiting import TURNS_S
 
@@ -53,9 +54,12 @@ class Node:
             programs=frozenset(self.programs),
             slots=self.slots,
             busy=self.running,
+            **TRAITS,
         )
 
     async def take(self, task: RunTask) -> TaskReply:
+        if (described := inspection_reply(task, self.name)) is not None:
+            return described
         if self.running >= self.slots + self.queue:
             raise Overloaded(f"{self.name} is full", retry_after_s=0.02)
         self.seen[(unpack(task.example) or {}).get("n")] += 1

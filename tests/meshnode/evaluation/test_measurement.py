@@ -220,7 +220,8 @@ async def test_invalid_options_leave_no_run(node, options):
     assert meshnode.runs.newest() == []
 
 
-async def test_nodes_that_would_ignore_an_option_get_no_work():
-    mesh, _ = mesh_of(2, double)  # their members advertise the first format
+async def test_nodes_that_would_ignore_an_option_get_no_work(monkeypatch):
+    monkeypatch.setattr("tests.meshnode.evaluation.mesh.TRAITS", {})  # the first release
+    mesh, _ = mesh_of(2, double)
     with pytest.raises(InvalidInput, match="need a newer meshnode; upgrade n0, n1"):
         await evaluate(as_mesh(mesh), "qa", examples(5), cache=False, distributed=True)

@@ -17,6 +17,7 @@ from meshnode.core.node_identity import node_id_of, verify
 from meshnode.errors import MeshTimeout, UnknownMethod
 from meshnode.evaluation.scheduler.messages import RunTask
 from meshnode.mesh import Caller, Member
+from tests.meshnode.current_release import TRAITS, inspection_reply
 from tests.meshnode.instant_state import InstantState
 
 SLOTS = 4
@@ -65,6 +66,8 @@ class InProcessMesh:
         other = self.everyone[peer]
         if type(message) not in other.handlers:
             raise UnknownMethod(message.command)
+        if not other.is_silent and (described := inspection_reply(message, peer)) is not None:
+            return described
         other.runs += isinstance(message, RunTask) and not other.is_silent
         try:
             async with asyncio.timeout(timeout_s):
@@ -93,7 +96,7 @@ def form(names, program: str, worker: Callable) -> dict[str, InProcessMesh]:
             address="",
             programs=frozenset({program}),
             slots=SLOTS,
-            format=NEWEST,
+            **TRAITS,
         )
         meshes[name] = InProcessMesh(me, state, meshes)
         meshes[name].serve(RunTask, worker)

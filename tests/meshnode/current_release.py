@@ -1,0 +1,28 @@
+"""Makes the members of a fake mesh look like nodes of this release. By default, a `Member` runs the first one."""
+
+from typing import Any
+
+from consensus.machines.formats import NEWEST
+from meshnode import __version__
+from meshnode.cluster.membership.release_info import PROTOCOL_LEVEL
+from meshnode.core.serialization import pack
+from meshnode.evaluation.scheduler.messages import RunTask, TaskReply
+
+TRAITS: dict[str, Any] = {
+    "release": __version__,
+    "format": NEWEST,
+    "protocol_level": PROTOCOL_LEVEL,
+    "voter": "auto",
+    "accepts_apps": False,
+    "races": True,
+    "splits_by_inputs": True,
+    "live_values": True,
+    "applies_state_model": True,
+}
+
+
+def inspection_reply(task: Any, node: str) -> TaskReply | None:
+    """Describe a plain function, as a worker does without running it. Returns None unless the task asks for that."""
+    is_inspection = isinstance(task, RunTask) and task.options is not None and task.options.finds_budget_gaps
+    described = {"gaps": []} | dict.fromkeys(("instructions", "predictors", "inputs", "demos", "reflection_prompt"))
+    return TaskReply(pack(described), None, None, 0.0, node) if is_inspection else None
