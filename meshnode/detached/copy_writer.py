@@ -12,6 +12,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
 
 import structlog
@@ -32,7 +33,7 @@ log = structlog.get_logger("meshnode.detached")
 WRITE_S = 10.0
 FENCE_S = 3.0  # short, because after a takeover the mirror is usually the dead owner
 RETRY_S = 1.0
-QUEUED_RETRY_S = 5.0
+QUEUED_RETRY_S = 20.0  # long, because a thousand jobs may wait for a slot
 BACKFILL_PARTS = 64  # per write
 LEASE_S = 1.0  # how long a write proves that no successor is spending
 MAX_CONFIRMATIONS = 3  # a link on which every write outlasts the lease must not stop the job
@@ -65,6 +66,7 @@ class CopyWriter:
         self._mirror = _Mirror(others[0], 0, is_listed=True) if others else None
         self._sequence = 0
         self._writing, self._syncing = asyncio.Lock(), asyncio.Lock()
+        self._has_written = asyncio.Event()
         self._failure: str | None = None
 
     @property
@@ -84,6 +86,7 @@ class CopyWriter:
         """Make a delta durable in every listed copy."""
         async with self._writing:
             self._write_began_at = self._clock()
+            self._has_written.set()
             if self._is_job and delta.rows and delta.run is None:
                 # The script waits for these responses, and they are valid whoever owns the job.
                 self.check()
@@ -129,7 +132,12 @@ class CopyWriter:
                 await self.sync()
             except MeshError as error:
                 log.warning("cannot make a second copy of a run", run=self._run_id, error=str(error))
-            await asyncio.sleep(QUEUED_RETRY_S if live.is_queued else RETRY_S)
+            await asyncio.sleep(RETRY_S)
+            if live.is_queued:
+                self._has_written.clear()
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(QUEUED_RETRY_S):
+                        await self._has_written.wait()  # which a job does when it starts
 
     async def sync(self) -> None:
         """Bring a second copy up to date, if any node can hold one."""

@@ -39,8 +39,8 @@ class RunFollowUp:
         self._store = store
         self._ownership = ownership
         self._kinds = kinds
-        self._settled: set[RunRecord] = set()  # nothing is left to do until they change
-        self._pending: set[RunRecord] = set()  # to check while the records and the members stay as in `_seen`
+        self._settled: dict[str, RunRecord] = {}  # nothing is left to do until they change
+        self._pending: dict[str, RunRecord] = {}  # to check while the records and the members stay as in `_seen`
         self._seen: object = None
         self._checks = 0
         self._deliveries: dict[str, tuple[str, asyncio.Task[None]]] = {}  # by run: the event and its task
@@ -67,10 +67,10 @@ class RunFollowUp:
         self._checks += 1
         queued = {run for run, one in self._ownership.progress.items() if one.is_queued and self._checks % QUEUED_EVERY}
         if self._seen != (seen := (state.machine.runs.revision, present)):
-            self._seen, records = seen, set(state.machine.runs)
-            self._settled &= records
-            self._pending = records - self._settled
-        for record in sorted(self._pending, key=lambda one: one.spec.created_ms):
+            self._seen, records = seen, state.machine.runs
+            self._settled = {run_id: one for run_id, one in self._settled.items() if records.get(run_id) is one}
+            self._pending = {one.run_id: one for one in records if one.run_id not in self._settled}
+        for record in sorted(self._pending.values(), key=lambda one: one.spec.created_ms):
             if record.run_id in queued:
                 continue
             try:
@@ -78,10 +78,9 @@ class RunFollowUp:
                 has_copy = is_responsible and record.has_copy_in((await self._store.identify()).id)
                 if not has_copy or record.status == "deleted":
                     self._stop_delivery(record.run_id)
-                    self._pending.remove(record)
+                    del self._pending[record.run_id]
                 elif await self._check(record):
-                    self._pending.remove(record)
-                    self._settled.add(record)
+                    self._settled[record.run_id] = self._pending.pop(record.run_id)
             except MeshError as error:
                 log.debug("cannot follow up on a detached run", run=record.run_id, error=str(error))
 

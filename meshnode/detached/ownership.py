@@ -108,7 +108,7 @@ class RunOwnership:
         self._tasks: dict[str, asyncio.Task[None]] = {}  # by run: standing by for it, or owning it
         self._owned: dict[str, _Owned] = {}
         self.notified: dict[str, str] = {}
-        self._queued: dict[RunRecord, float] = {}  # until when they need no standby
+        self._queued: dict[str, tuple[RunRecord, float]] = {}  # until when these records need no standby
         self._is_open, self._opened_at = False, 0.0
         self._is_closed = False
         mesh.serve(IdentifyStore, lambda _message, _caller: store.describe())
@@ -193,9 +193,11 @@ class RunOwnership:
                 owned.follow(record)
         if self._queued:
             alive = {one.node_id for one in self._mesh.members() if one.state == "alive"}
-            self._queued = {one: until for one, until in self._queued.items() if until > now and one.owner in alive}
+            for run_id, (seen, until) in list(self._queued.items()):
+                if until <= now or seen.owner not in alive or records.get(run_id) is not seen:
+                    del self._queued[run_id]
         for record in records.unfinished():
-            is_handled = record.run_id in self._tasks or record in self._queued
+            is_handled = record.run_id in self._tasks or record.run_id in self._queued
             if record.status in ACTIVE and not is_handled and self._may_hold(record):
                 self._start(record, self._stand_by)
 
@@ -235,7 +237,7 @@ class RunOwnership:
                 if live := await self._mesh.request(record.owner, PollOwner(record.run_id), timeout_s=POLL_S):
                     last_contact_at = clock()
                     if live.is_queued:
-                        self._queued[record] = clock() + QUEUED_S
+                        self._queued[record.run_id] = record, clock() + QUEUED_S
                         return
             is_rejoining = clock() - self._opened_at < REJOIN_S and self._state_of(record.owner) == "unknown"
             if is_rejoining and record.spec.kind == JOB:

@@ -109,7 +109,7 @@ async def test_a_notification_is_retried_by_a_successor_and_posted_once(lab: Lab
         webhook.answer_by(OK)
         await until(lambda: webhook.asked)
         run = await lab.nodes["c"].detached.get("nightly")
-        await until(lambda: any(lab.record(run) in lab.nodes[one].detached.follow_up._settled for one in "bc"))
+        await until(lambda: any(lab.record(run) in lab.nodes[one].detached.follow_up._settled.values() for one in "bc"))
         [posted] = webhook.asked
     assert (posted.path, posted.headers["content-type"]) == ("/v1/T0/secret-path?x=1", "application/json")
     assert (posted.json["event"], posted.json["score"], posted.json["failed"]) == ("done", 72.5, 1)
@@ -186,6 +186,6 @@ async def test_a_run_resumes_when_a_shared_budget_has_room(lab: Lab, monkeypatch
 
         await run.pause()  # by a user, which only a user undoes
         await node.models.limits.set("model small", Rules(money=NANO, per="day"))
-        await until(lambda: lab.record(run) in node.detached.follow_up._settled)
+        await until(lambda: lab.record(run) in node.detached.follow_up._settled.values())
         assert lab.record(run).status == "paused"
         assert len(stub.asked) == 30
