@@ -201,9 +201,9 @@ class LimitService:
             await self.sync_clock()
         return found
 
-    async def catch_up(self, run: str) -> None:
-        """At a run's first request, wait briefly for a budget that was set a moment ago, if there is a leader."""
-        if run not in self._known_runs:
+    async def catch_up(self, run: str = "") -> None:
+        """Wait briefly for the limits that were set a moment ago, if there is a leader. For a run, only once."""
+        if not run or run not in self._known_runs:
             if self._mesh.state.freshness.level == "current":
                 with suppress(MeshError):
                     await self._mesh.state.barrier("linearizable", SYNC_S)
