@@ -84,6 +84,7 @@ OTHER_SDK_USERS = ("tests/meshnode/models/test_two_hosts.py", "tests/meshnode/mo
 LONG = (
     DSPY,
     GATEWAY,
+    "tests/acceptance/runs/",
     *(
         f"tests/acceptance/test_{name}.py"
         for name in ("replay", "demo", "disturbed_run", "runs_dashboard", "rolling_upgrade", "job_checkpoints")

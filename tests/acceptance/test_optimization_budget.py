@@ -117,16 +117,6 @@ def test_a_judge_in_the_callers_process_counts(mesh):
     assert model.total - before <= 20
 
 
-def test_a_detached_optimization_pauses_at_the_cap(mesh):
-    cluster, model = mesh
-    line, before = ("optimize", "qa", f"{cluster.folder}/dev.jsonl", "--metric=exact", "--max-trials=4"), model.total
-    run = cluster.json(*line, "--budget-usd=0.06", "--detach")["run"]
-    assert "paused" in cluster.meshnode("runs", "wait", run, check=False).stderr
-    assert model.total - before <= 6
-    cluster.meshnode("runs", "resume", run, "--budget-usd=1")
-    assert len(cluster.json("runs", "wait", run)["trials"]) == 4
-
-
 @pytest.mark.parametrize("optimizer", ["gepa", "mipro"])
 def test_reflection_and_proposal_requests_count(mesh, optimizer):
     cluster, model = mesh

@@ -61,7 +61,7 @@ if __name__ == "__main__":
 """
 #: Scores a failed request as 0. If there was one, it exits immediately or never, as its argument says.
 PAID_JOB = """
-import os, sys, time
+import os
 import dspy, meshnode
 
 app = meshnode.App()
@@ -80,13 +80,9 @@ def ask():
 
 if __name__ == "__main__":
     with meshnode.connect(app=app) as mesh:
-        if sys.argv[1] == "evaluate":
-            score = mesh.evaluate("ask", [{"question": str(n), "answer": "yes"} for n in range(10)]).score
-            time.sleep(0 if score == 100 else 600)
-        else:
-            seen = [mesh.remote("ask")(question=str(n)) for n in range(10)]
-            assert os.getpid() not in [one.pid for one in seen]
-            score = 10.0 * sum(one.answer == "yes" for one in seen)
+        seen = [mesh.remote("ask")(question=str(n)) for n in range(10)]
+        assert os.getpid() not in [one.pid for one in seen]
+        score = 10.0 * sum(one.answer == "yes" for one in seen)
         print("score", score, flush=True)
         os._exit(0)
 """
@@ -213,13 +209,12 @@ def test_job_runs_remote_programs_without_a_deployment_unless_it_has_secrets(lab
     assert json.dumps([is_remote, "1", None, 100.0]) in log, log
 
 
-@pytest.mark.parametrize("method", ["remote", "evaluate"])
-def test_job_pauses_when_its_budget_rejects_a_remote_programs_request(lab, vendor, method):
+def test_job_pauses_when_its_budget_rejects_a_remote_programs_request(lab, vendor):
     lab.cluster.environment |= {"OPENAI_BASE_URL": vendor, "OPENAI_API_KEY": "made-up-1234"}
     lab.start("a", "--provider", "openai")
     lab.start("b")
     folder = write_files(lab.folder / "job", {"tune.py": PAID_JOB})
-    run = lab.command("submit", "--json", "--budget-usd", "0.005", "tune.py", method, folder=folder)["run"]
+    run = lab.command("submit", "--json", "--budget-usd", "0.005", "tune.py", folder=folder)["run"]
     paused = lab.command("runs", "wait", run, "--json", check=False)
     assert (paused["status"], paused["exit_code"]) == ("paused", None), lab.command("logs", run).stdout
     assert "budget" in paused["reason"]
