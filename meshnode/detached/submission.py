@@ -9,6 +9,7 @@ from copy import copy as shallow_copy
 from functools import partial
 from typing import Any
 
+import structlog
 from msgspec import to_builtins
 from msgspec.structs import replace
 
@@ -36,6 +37,8 @@ from meshnode.storage.copies import Delta, Part, fence_of
 from meshnode.storage.growth_limit import FULL
 from meshnode.storage.runs import MESH, NAME, Checkpoint, Run, new_run, storable
 from meshnode.workers.deploy.pinning import deployed_code
+
+log = structlog.get_logger("meshnode.detached")
 
 ABORT_S = 10.0
 
@@ -89,7 +92,7 @@ class Submitter:
         return await self._store(prepared, {**settings, **prepared.settings})
 
     async def require_outside_budgeted_job(self) -> None:
-        """Raise InvalidInput inside a job with a budget, which cannot cover a run that may outlive it."""
+        """Raise InvalidInput inside a job with a budget, which cannot cover a run that may outlive it; else warn."""
         if job := self._engine.enclosing_job:
             await self._mesh.state.barrier("linearizable")
             if any(self._mesh.state.machine.ledger.rules(account_of_run(one)) for one in (job, sweep_of(job))):
@@ -97,6 +100,7 @@ class Submitter:
                     f"the budget of job {job} cannot cover a detached run, a job or a sweep; run it attached, or "
                     "submit it from outside the job"
                 )
+            log.warning(f"this run is separate from job {job}: it is not charged to the job, and is not replayed")
 
     async def commit(
         self,
