@@ -16,7 +16,7 @@ from pathlib import Path
 import psutil
 
 from tests.acceptance.runs import checker
-from tests.acceptance.runs.world import AMPLE_CENTS, WORKLOADS, running_world
+from tests.acceptance.runs.world import AMPLE_CENTS, running_world
 from tests.support.internals import process_id
 
 STORM_S = 25.0
@@ -45,7 +45,7 @@ class Storm:
     def _operate(self, kind, node, rng):
         world, runs = self.world, [run for run in self.world.runs if run.id and "delete" not in run.tried]
         if kind == "submit":
-            world.submit(node, rng.choice(WORKLOADS), rng.choice([None, AMPLE_CENTS, rng.randint(5, 40)]))
+            world.submit(node, rng.choice(world.workloads), rng.choice([None, AMPLE_CENTS, rng.randint(5, 40)]))
         elif kind == "write":
             world.write(node, rng.randrange(1 << 30))
         elif kind == "push":

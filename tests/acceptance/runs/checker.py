@@ -8,6 +8,7 @@ from collections import defaultdict
 from dataclasses import dataclass
 
 from meshnode.errors import MeshError
+from tests.acceptance.runs.project import script
 from tests.acceptance.runs.world import SWEEP_TOPICS, outcome_alone
 
 ACTIVE = ("queued", "running")
@@ -95,7 +96,8 @@ def _faults_of(world, run):
 
 def _report(world, node):
     cluster, statuses = world.cluster, world.statuses(node) or {}
-    finished = (one for members in statuses.values() for one in members if one["status"] == "done")
+    comparable = (members for run, members in statuses.items() if run.workload.work in ("requests", *script.OPTIONS))
+    finished = (one for members in comparable for one in members if one["status"] == "done")
     spend = defaultdict(lambda: (0.0, 0.0))
     for row in cluster.get(node, "/models/spent?by=run"):
         reported, unconfirmed = spend[run_id := row["run"].partition(".")[0]]

@@ -9,7 +9,7 @@ import pytest
 
 from tests.acceptance.runs import checker
 from tests.acceptance.runs.vendor import Charge
-from tests.acceptance.runs.world import AMPLE_CENTS, WORKLOADS, Workload, running_world
+from tests.acceptance.runs.world import AMPLE_CENTS, Workload, running_world, workloads_of
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.timeout(600)
@@ -26,7 +26,7 @@ def world():
 def start_all(world, budget_cents):
     """Submit every workload, and return the runs once each has stored some responses and waits for more."""
     runs = []
-    for workload, node in zip(WORKLOADS, cycle(world.cluster.names)):
+    for workload, node in zip(world.workloads, cycle(world.cluster.names)):
         world.vendor.hold_after[world.next_name(workload)] = RESPONSES_BEFORE_FAULT
         runs.append(world.submit(node, workload, budget_cents))
     assert all(run.id for run in runs)
@@ -47,6 +47,11 @@ def statuses_of(world, runs):
     return {run.name: {one["status"] for one in statuses[run]} for run in runs}
 
 
+def test_a_new_kind_joins_the_matrix(world):
+    assert Workload("sum", "sum") in workloads_of(["sum"])
+    assert {"evaluation", "map", "optimization", "selection", "job", "sweep"} <= {one.kind for one in world.workloads}
+
+
 def test_cancel(world):
     runs = start_all(world, AMPLE_CENTS)
     with ThreadPoolExecutor(len(runs)) as pool:
@@ -59,7 +64,7 @@ def test_cancel(world):
 
 
 def test_used_up_budget(world):
-    runs = [world.submit(node, one, 10) for one, node in zip(WORKLOADS, cycle(world.cluster.names))]
+    runs = [world.submit(node, one, 10) for one, node in zip(world.workloads, cycle(world.cluster.names))]
     assert statuses_of(world, runs) == {run.name: {"paused"} for run in runs}
     assert all(world.control(node, run, "resume", AMPLE_CENTS) for run, node in zip(runs, cycle(world.cluster.names)))
     finish(world)

@@ -18,15 +18,18 @@ from pathlib import Path
 
 from meshnode.core.host.node_client import read_json, request
 from meshnode.errors import MeshError, NoLeader, OutcomeUnknown, Unreachable
+from meshnode.jobs.parts import KIND as JOB
+from meshnode.optimization.history import KIND as OPTIMIZATION
 from meshnode.testing import Cluster
 from tests.acceptance.runs.project import script
 from tests.acceptance.runs.vendor import Vendor
-from tests.support.internals import http_target
+from tests.support.internals import http_target, node_behind, run_on
 
 PROJECT = Path(script.__file__).parent
 SWEEP_TOPICS = ["1", "2"]
 HTTP_TIMEOUT_S = 60.0
 AMPLE_CENTS = 1000
+HTTP_FIELDS = {"map": None, "optimization": "optimize", "selection": "select"}  # other kinds are submitted by a client
 
 
 @dataclass(frozen=True)
@@ -45,12 +48,16 @@ class Workload:
         return self.kind in ("job", "sweep")
 
 
-WORKLOADS = [
-    Workload("job", "requests"),
-    Workload("sweep", "requests"),
-    Workload("job", "evaluation", "shipped"),
-    *(Workload(kind, work) for work in script.OPTIONS for kind in (work, "job")),
-]
+def workloads_of(kinds):
+    """Return the workloads for the registered kinds. One that the script does not know runs with its defaults."""
+    further = [kind for kind in kinds if kind not in (*script.OPTIONS, JOB, OPTIMIZATION)]
+    return [
+        Workload("job", "requests"),
+        Workload("sweep", "requests"),
+        Workload("job", "evaluation", "shipped"),
+        *(Workload(kind, work) for work in script.OPTIONS for kind in (work, "job")),
+        *(Workload(kind, kind) for kind in further),
+    ]
 
 
 @dataclass(eq=False)
@@ -97,6 +104,9 @@ class World:
         self.cluster, self.vendor = cluster, vendor
         self.runs, self.faults, self.pushes, self.writes = [], [], [], []
         self._naming = threading.Lock()
+        self._client = cluster.connect()
+        self._detached = node_behind(self._client).detached
+        self.workloads = workloads_of(self._detached.kinds)
         self.post(cluster.names[0], "/variables/x", {"op": "register", "kind": "int", "value": "0"})
 
     def note(self, *words):
@@ -143,11 +153,23 @@ class World:
         with self._naming:
             self.runs.append(run := Run(self.next_name(workload), workload, budgets, reuses))
         options = {"name": run.name, "budget_usd": budget_cents and budget_cents / 100}
-        submission = _script_submission if workload.is_script else _detached_submission
-        path, more, rest = submission(run)
-        if reply := self.post(node, path, options | more, rest):
-            run.id, run.acknowledged["submit"] = reply["run"], time.monotonic()
+        if workload.is_script or workload.kind in HTTP_FIELDS:
+            path, more, rest = (_script_submission if workload.is_script else _detached_submission)(run)
+            run.id = (self.post(node, path, options | more, rest) or {}).get("run")
+        else:
+            run.id = self._submit_by_kind(workload.kind, script.examples(run.payer), options)
+        if run.id:
+            run.acknowledged["submit"] = time.monotonic()
         return run
+
+    def _submit_by_kind(self, kind, examples, options):
+        try:
+            handle = run_on(self._client, self._detached.submit(kind, "qa", examples, options))
+        except MeshError as error:
+            self.note("a client's submission of", options["name"], "failed:", error.code, error)
+            return None
+        self.note("a client submits", options["name"])
+        return handle.id
 
     def control(self, node, run, action, budget_cents=None):
         """Cancel, pause, resume or delete a run, and return whether that was acknowledged."""
@@ -219,7 +241,7 @@ def _script_submission(run):
 def _detached_submission(run):
     own = dict(script.OPTIONS[run.workload.work])
     options = {"program": "qa", "metric": own.pop("metric")}
-    if key := {"optimization": "optimize", "selection": "select"}.get(run.workload.work):
+    if key := HTTP_FIELDS[run.workload.kind]:
         options[key] = own
     return "/detached-runs", options, "\n".join(map(json.dumps, script.examples(run.payer))).encode()
 
