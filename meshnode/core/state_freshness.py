@@ -71,7 +71,7 @@ class Freshness:
         """The freshness level: "unknown", "stale" or "current"; see the module docstring."""
         if not self.is_known:
             return "unknown"
-        return "current" if self.is_synced and self._outage() is None else "stale"
+        return "current" if self.is_synced and not self.lifetime.is_closed and self._outage() is None else "stale"
 
     @property
     def outage(self) -> str | None:
@@ -85,7 +85,8 @@ class Freshness:
             return None
         if self.divergence is not None:
             return f"this node does not serve shared state: {self.divergence}"
-        return f"shared state is {level} on this node: {self._outage() or 'it has not synced since it started'}"
+        reason = "it has stopped" if self.lifetime.is_closed else self._outage()
+        return f"shared state is {level} on this node: {reason or 'it has not synced since it started'}"
 
     async def wait(self) -> None:
         """Wait a limited time for the first sync. In an outage that outlasts the grace period, return immediately."""

@@ -84,6 +84,7 @@ class BlockingVariables:
         """Return a blocking iterator over future changes; see `Variables.watch`."""
 
         async def begin() -> Watch:
+            await self._variables.state.freshness.wait()
             return self._variables.watch(name, after=after)
 
         return BlockingWatch(self._run, self._run(begin()))

@@ -218,7 +218,8 @@ class Variables:
         self._check_backend()
         self._state.follow()
         now = max(self._state.machine.version, self._state.written_version)
-        watch = Watch(self._state, name, now if after is None else after)
+        since_ms = _wall_ms() if after is None and not self._state.freshness.is_synced else 0
+        watch = Watch(self._state, name, now if after is None else after, since_ms)
         weak = ref(watch, lambda _: stop())
 
         def listen(changes: list[Any]) -> None:

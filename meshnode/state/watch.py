@@ -75,7 +75,9 @@ class Watch(Stream[VariableChange]):
 
     _subject = "the variable watch"
 
-    def __init__(self, state: State, name: str | None, after: int) -> None:
+    def __init__(self, state: State, name: str | None, after: int, since_ms: int = 0) -> None:
+        """since_ms: the Unix time of the call. Until the first sync, a version cannot tell the past from the future."""
+        self._since_ms = since_ms
         self._state = state
         self._name = name
         self._seen = after  # last version delivered or reported as missed
@@ -90,6 +92,8 @@ class Watch(Stream[VariableChange]):
 
     def listen(self, changes: list[Any]) -> None:
         """Queue applied changes. An empty list signals a snapshot restore, so the histories are read instead."""
+        if self._since_ms:
+            self._skip_past(changes)
         if not changes:
             self._catch_up(jumped=self._state.machine.jumped_from > 0)
             return
@@ -126,6 +130,18 @@ class Watch(Stream[VariableChange]):
         change, missed = self._waiting.popleft()
         self._waiting_bytes -= _size(change)
         return public(change, missed)
+
+    def _skip_past(self, changes: list[Any]) -> None:
+        """Skip what the first sync brings from before the watch. Only sets have a time, so other changes are past."""
+        if self._state.freshness.is_synced:
+            self._since_ms = 0
+            return
+        machine = self._state.machine
+        arrived = changes or [change for variable in machine.variables for change in variable.history]
+        recent = (one.version for one in arrived if type(one) is Change and one.wall_ms >= self._since_ms)
+        if (first := min(recent, default=None)) is not None:
+            self._since_ms = 0
+        self._seen = max(self._seen, machine.version if first is None else first - 1)
 
     def _catch_up(self, *, jumped: bool) -> None:
         machine = self._state.machine

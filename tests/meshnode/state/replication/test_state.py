@@ -116,6 +116,22 @@ async def test_a_watcher_misses_and_repeats_nothing_across_a_crash_of_the_leader
     assert set(acknowledged) <= set(values)
 
 
+@pytest.mark.parametrize("role", ["client", "node"])
+async def test_a_new_members_watch_has_only_later_changes(nodes: Nodes, role: str) -> None:
+    first = await nodes.start("first")
+    await first.variables.register("command", str, "idle")
+    await first.variables.set("command", "old")
+    late = await nodes.start("late", role=role)
+    watches = late.variables.watch("command"), late.variables.watch()
+    await first.variables.set("command", "new")  # often before the first sync of `late`
+    for watch in watches:
+        change = await watch.get(PATIENCE_S)
+        assert (change.value, change.missed) == ("new", None)
+    variables = late.variables
+    await nodes.running.pop("late").stop()
+    assert variables.freshness == "stale"
+
+
 async def test_write_without_a_quorum_times_out_with_its_outcome(nodes: Nodes) -> None:
     await nodes.start_voters(3)
     await nodes["n1"].variables.register("t", int, 0)
