@@ -35,7 +35,7 @@ class VariableWriteBody(msgspec.Struct, forbid_unknown_fields=True):
     """Body of POST /variables/NAME. `kind` and the bounds apply only to `register`."""
 
     op: Literal["set", "cas", "register", "unregister"]
-    value: _Given = ""
+    value: _Given | None = None
     expected: _Given = ""
     metadata: dict[str, str] = {}
     kind: str = ""
@@ -130,7 +130,7 @@ async def write_variable(request: Request) -> Response:
             await variables.register(
                 name,
                 body.kind,
-                _read(name, body.value, body.kind, body.choices),
+                _read(name, "" if body.value is None else body.value, body.kind, body.choices),
                 ge=body.ge,
                 le=body.le,
                 choices=_choices(body),
@@ -145,8 +145,10 @@ async def write_variable(request: Request) -> Response:
             return json_response({"name": name, "registered": False})
 
 
-def _value(node: ServedNode, name: str, text: _Given) -> Any:
+def _value(node: ServedNode, name: str, text: _Given | None) -> Any:
     """Parse a value by the variable's type in the local copy, which must be up to date."""
+    if text is None:
+        raise InvalidInput('the request has no "value"; give one')
     node.variables.peek(name)  # raises if the variable is unknown
     known = node.variables.state.machine.variables.get(name)
     declaration = node.variables.declared[name] if known is None else known.declaration

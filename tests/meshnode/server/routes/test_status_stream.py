@@ -253,3 +253,10 @@ async def test_spend_can_be_filtered_by_run(node: StandIn, client: httpx.AsyncCl
     node.mesh.request = request
     (received,) = (await client.get("/models/spent", params={"by": "run", "only": "mine"})).json()
     assert (received["run"], received["calls"], received["unpriced_calls"]) == ("mine", 3, 3)
+
+
+@pytest.mark.parametrize("body", [{"op": "set"}, {"op": "cas", "expected": "keep"}])
+async def test_a_write_without_a_value_is_rejected(node: StandIn, client: httpx.AsyncClient, body: dict) -> None:
+    await node.variables.register("command", str, "keep")
+    response = await client.post("/variables/command", json=body, headers={"Authorization": f"Bearer {TOKEN}"})
+    assert (response.status_code, await node.variables.get("command")) == (400, "keep")
