@@ -70,13 +70,13 @@ class Cluster:
         self._token = secrets.token_urlsafe(32)
         self._running: dict[str, LocalNode] = {}
         self._cut_off: set[str] = set()
-        self._stack = ExitStack()
+        self._stack, self._clients = ExitStack(), ExitStack()
         self._hosts: Hosts | None = None
         self._owner_pid: int | None = None
 
     def __enter__(self) -> Self:
         self._owner_pid = os.getpid()
-        atexit.register(self.__exit__, None, None, None)
+        atexit.register(self._abandon)
         try:
             self._directory = Path(tempfile.mkdtemp(prefix="mesh-"))
             project = DockerProject(f"meshnode-{secrets.token_hex(4)}")
@@ -102,15 +102,15 @@ class Cluster:
     ) -> None:
         if os.getpid() != self._owner_pid:  # an exiting forked child must not remove its parent's cluster
             return
-        with self._stack, suppress(MeshError):
+        with self._stack, self._clients, suppress(MeshError):
             if error is not None:
                 error.add_note(self.logs(lines=FAILURE_LOG_LINES))
-        atexit.unregister(self.__exit__)
+        atexit.unregister(self._abandon)
         self._hosts, self._running, self._cut_off = None, {}, set()
 
     def connect(self, name: str | None = None, **options: Any) -> BlockingMesh:
         """Return a client that closes with the cluster. name: its seed. options: as for `meshnode.connect`."""
-        return self._stack.enter_context(meshnode.connect(**{**self.client_settings(name), **options}))
+        return self._clients.enter_context(meshnode.connect(**{**self.client_settings(name), **options}))
 
     def client_settings(self, name: str | None = None) -> dict[str, Any]:
         """Return the settings of a client, for asyncio: `Node(Config(**cluster.client_settings()))`."""
@@ -168,6 +168,11 @@ class Cluster:
         """Return the logs of these nodes, or of all. lines: only so many from the end of each."""
         logs = {name: self._host_of(name).log(name).splitlines() for name in names or self.names}
         return "\n".join(f"{name} | {line}" for name, log in logs.items() for line in log[-(lines or 0) :])
+
+    def _abandon(self) -> None:
+        """Close at exit. The clients stay open, because closing them needs threads, which can no longer start."""
+        self._clients = ExitStack()
+        self.__exit__(None, None, None)
 
     def _make_hosts(self, project: DockerProject) -> Hosts:
         variables = {f"MESHNODE_{name.upper()}": _as_text(value) for name, value in self._settings.items()}

@@ -116,3 +116,13 @@ def test_a_cluster_keeps_its_ports_and_lives_exactly_as_long_as_its_process(tmp_
             wait_until(lambda: not any(is_running(*one) for one in started.items()), "the end of the cluster")
             assert psutil.pid_exists(child)
         assert os.listdir(temporary) == []
+
+
+@pytest.mark.slow
+def test_an_unclosed_cluster_with_a_client_ends_quietly():
+    script = "from meshnode.testing import Cluster; Cluster(1, workers=0).__enter__().connect()"
+    with tempfile.TemporaryDirectory() as temporary:
+        done = subprocess.run(
+            [sys.executable, "-c", script], env={**os.environ, "TMPDIR": temporary}, capture_output=True, text=True
+        )
+        assert (done.returncode, done.stderr, os.listdir(temporary)) == (0, "", [])
