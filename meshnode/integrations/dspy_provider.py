@@ -147,14 +147,17 @@ def base_of(lm: Any) -> str:
 
 
 def upstream_at(base: str, model: str) -> Upstream | None:
-    """Return the upstream of a model behind the gateway at `base`. During an outage, it is the last one known."""
+    """Return the upstream of a model behind the gateway at `base`. During an outage, it is the last one known.
+
+    Without one, a job or detached run waits here.
+    """
     known, until_s = _upstreams.get((base, model), (None, 0.0))
     if time.monotonic() < until_s or base not in _services:
         return known
     if (node := _services[base]()) is None or not node.may_block():
         return known
     with suppress(MeshError):  # the request itself then reports the problem
-        known = node.submit(node.upstream(model)).result()
+        known = node.submit(node.upstream(model, None if known else current_origin().run)).result()
     _upstreams[base, model] = known, time.monotonic() + UPSTREAM_TTL_S
     return known
 

@@ -25,11 +25,11 @@ class DirectRequest(msgspec.Struct, array_like=True, frozen=True):
 class NodeServices(NamedTuple):
     """A process's access to its node.
 
-    submit: runs the coroutines of the other members, from any thread. admit: see `direct_requests`. upstream: returns
-    the upstream of a mesh model, if it has exactly one. may_block: whether this thread may wait for a submitted call.
+    submit: runs the coroutines of the other members, from any thread. admit: see `direct_requests`. upstream: see
+    `Models.upstream`. may_block: whether this thread may wait for a submitted call.
     """
 
     submit: Callable[[Coroutine[Any, Any, Any]], Future[Any]]
     admit: Callable[[DirectRequest], Coroutine[Any, Any, Settle]]
-    upstream: Callable[[str], Coroutine[Any, Any, Upstream | None]]
+    upstream: Callable[[str, str | None], Coroutine[Any, Any, Upstream | None]]
     may_block: Callable[[], bool] = lambda: True

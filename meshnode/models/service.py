@@ -21,10 +21,11 @@ import msgspec
 import structlog
 
 from consensus.machines.ledger import NANO, NONE, Rules
+from consensus.machines.runs import ACTIVE
 from meshnode.core.config.models import ModelConfigSource, ModelSettings, limits_of, settings_of
 from meshnode.core.runtime.lifetime import Lifetime
 from meshnode.core.tracing import SpanRecorder
-from meshnode.errors import ConfigError, MeshError, MeshTimeout, UnknownMethod
+from meshnode.errors import ConfigError, MeshError, MeshTimeout, UnknownMethod, Unreachable
 from meshnode.mesh import Caller, Mesh
 from meshnode.models import python_api
 from meshnode.models.direct_requests import DirectRequests
@@ -76,6 +77,7 @@ from meshnode.models.task_tracking import tracked
 from meshnode.programs.tasks.abandoned import abandoned_runs
 from meshnode.programs.tasks.costs import MESH_MODEL_PREFIX, task_costs
 from meshnode.programs.tasks.observation import uncached_runs
+from meshnode.programs.tasks.run_context import split_payer
 from meshnode.usage import Use
 
 if TYPE_CHECKING:
@@ -84,6 +86,8 @@ if TYPE_CHECKING:
     from meshnode.models.python_api import ChatResponse, Messages
 
 log = structlog.get_logger("meshnode.models")
+
+UPSTREAM_RETRY_S = 0.5
 
 DISCOVER_S = 15.0
 
@@ -218,9 +222,24 @@ class Models:
         names = (model, other_spelling(model))
         return next(chain(filter(self._is_known, names), filter(self._peers.absence, names)), model)
 
-    async def upstream(self, model: str) -> Upstream | None:
-        """Return the upstream that all of a model's endpoints share, or None. Raises UnknownMethod or Unreachable."""
-        return await self._upstreams.find(await self._look_for(model))
+    async def upstream(self, model: str, payer: str | None = None) -> Upstream | None:
+        """Return the upstream that all of a model's endpoints share, or None. Raises UnknownMethod or Unreachable.
+
+        payer: of the request that depends on it. A job or detached run waits out an outage, because a guess would
+        change its requests, which then would not replay.
+        """
+        is_waiting = False
+        while True:
+            try:
+                return await self._upstreams.find(await self._look_for(model))
+            except Unreachable as error:
+                record = self._mesh.state.machine.runs.get(split_payer(payer or "")[0])
+                if payer is None or not (self.relay or (record and record.status in ACTIVE)):
+                    raise
+                if not is_waiting:
+                    log.warning("waiting for a model", why=self._peers.absence(self.offered_name(model)) or str(error))
+            is_waiting = True
+            await asyncio.sleep(UPSTREAM_RETRY_S)
 
     async def upstream_names(self, model: str) -> set[str]:
         """Return the upstream models that may answer a model's requests; none if it is unavailable."""

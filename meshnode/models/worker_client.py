@@ -96,9 +96,9 @@ class _Connection:
 
         return settle
 
-    async def upstream(self, model: str) -> Upstream | None:
+    async def upstream(self, model: str, payer: str | None = None) -> Upstream | None:
         """Return the upstream of a mesh model."""
-        return (await self._exchange(upstream_of=model)).upstream
+        return (await self._exchange(upstream_of=model, payer=payer)).upstream
 
     async def _exchange(self, **fields: Any) -> WorkerResponse:
         """Send a request that has a single response, and re-raise any error it reports."""

@@ -47,7 +47,7 @@ class CacheRequest(msgspec.Struct, array_like=True, frozen=True):
 class WorkerRequest(msgspec.Struct, array_like=True, frozen=True):
     """One request: a model call, a cache request, or one of the `NodeServices`. With none, it cancels this id.
 
-    settle: the id of an admitted direct request, and its usage.
+    settle: the id of an admitted direct request, and its usage. payer: see `Models.upstream`.
     """
 
     id: int
@@ -56,6 +56,7 @@ class WorkerRequest(msgspec.Struct, array_like=True, frozen=True):
     admit: DirectRequest | None = None
     settle: tuple[int, Usage | None] | None = None
     upstream_of: str | None = None
+    payer: str | None = None
 
 
 class WorkerResponse(msgspec.Struct, array_like=True, frozen=True):
@@ -149,7 +150,8 @@ class WorkerSocket:
             if request.admit is not None:
                 admitted[request.id] = await self._models.direct.admit(request.admit)
             elif request.upstream_of is not None:
-                response = WorkerResponse(request.id, upstream=await self._models.upstream(request.upstream_of))
+                upstream = await self._models.upstream(request.upstream_of, request.payer)
+                response = WorkerResponse(request.id, upstream=upstream)
             elif request.settle is not None and (settle := admitted.pop(request.settle[0], None)) is not None:
                 await settle(request.settle[1])
         except MeshError as error:

@@ -13,7 +13,7 @@ from urllib.parse import urlsplit
 import msgspec
 
 from channels.transport import ChannelName
-from meshnode.errors import MeshError, Unreachable
+from meshnode.errors import MeshError, UnknownMethod, Unreachable
 from meshnode.mesh import Mesh, Request
 
 if TYPE_CHECKING:
@@ -129,12 +129,15 @@ class UpstreamDirectory:
     async def find(self, model: str, *, with_groups: bool = True) -> Upstream | None:
         """Return the upstream that a model's endpoints share. Raises Unreachable if none of their nodes responds."""
         found: list[Upstream | None] = []
+        has_response = False
         for endpoint in self._endpoints_of(model):
             offer = endpoint.offer()
             if with_groups or not offer.chooses:
-                with suppress(MeshError):  # a departing node, or one of an earlier release
+                try:
                     found.append(self._known.get(offer.upstream) or await self._fetch(endpoint.node_id, offer))
-        if not found:
+                except MeshError as error:  # a departing node, or one of an earlier release
+                    has_response |= isinstance(error, UnknownMethod)
+        if not found and not has_response:
             raise Unreachable(f"no node describes the model {model!r}")
         return common_upstream(found)
 
