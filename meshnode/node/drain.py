@@ -79,7 +79,8 @@ class Drain:
                 await _wait_while(parts.channels["inference"].has_unsent_chunks)
         except TimeoutError:
             self._dispatch.admit = self._admission.stopping
-            log.warning("drain timed out; raise drain_timeout_s to let all requests finish", requests=self._in_flight())
+            advice = "drain timed out; raise drain_timeout_s to let all requests finish"
+            log.warning(advice, requests=self._in_flight(), timeout_s=timeout_s)
         await self._flush()
         await parts.relay_handover.drain(max(deadline - clock(), parts.config.leave_timeout_s))
 
