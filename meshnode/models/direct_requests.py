@@ -7,6 +7,7 @@ in flight in the same middleware as the gateway's, so limits, budgets and spend 
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Awaitable, Callable
 from contextvars import ContextVar
 
 from meshnode.core.config.models import ModelSettings
@@ -48,9 +49,10 @@ async def _await_caller(_: Call) -> Answer:
 
 
 class DirectRequests:
-    """A node's accounting of direct requests."""
+    """A node's accounting of direct requests. on_used_up: gets the run and the reason when a budget rejects one."""
 
     def __init__(self, limits: LimitService, spending: SpendRecords, node_id: str) -> None:
+        self.on_used_up: Callable[[str, str], Awaitable[None]] | None = None
         self._node_id = node_id
         self._limits = limits
         self._spending = spending
@@ -88,7 +90,11 @@ class DirectRequests:
         if not state.admitted.done():
             refusal = error_of(task.result().body or b"")
             if refusal.get("reason") == BudgetUsedUp.code:
-                raise BudgetUsedUp(refusal["message"], run_id=refusal.get("run_id", ""))
+                error = BudgetUsedUp(refusal["message"], run_id=refusal.get("run_id", ""))
+                is_inner = error.run_id == call.origin.inner_run != ""  # the script has set that budget, and handles it
+                if self.on_used_up is not None and not is_inner:
+                    await self.on_used_up(call.origin.run, str(error))
+                raise error
             raise InvalidInput(refusal["message"])
         return settle
 

@@ -131,6 +131,7 @@ class TaskService:
         if models is not None:
             self._run_workers.gateways = WorkerGateways(self._mesh, models, self._extend_timeouts)
             models.job_backend = self._run_workers.gateways.backend_for
+            models.direct.on_used_up = self._run_workers.gateways.pause_at_budget
         if self._offers and not self._is_awaited():
             await self._started()
 

@@ -9,7 +9,7 @@ from typing import Any, ClassVar
 
 import msgspec
 
-from meshnode.errors import Unreachable
+from meshnode.errors import BudgetUsedUp, Unreachable
 from meshnode.jobs.attempt import Attempt
 from meshnode.jobs.log import JobLog
 from meshnode.jobs.parts import DECISIONS
@@ -51,6 +51,16 @@ class AppendOutput(Request[None], array_like=True, frozen=True):
 
     run_id: str
     text: str
+
+
+class PauseAtBudget(Request[None], array_like=True, frozen=True):
+    """Reports that a job's budget has rejected a request that does not pass its gateway."""
+
+    command: ClassVar[str] = "mesh.jobs.budget"
+    reply: ClassVar[Any] = None
+
+    run_id: str
+    reason: str
 
 
 class ExchangeDecision(Request[bytes | None], array_like=True, frozen=True):
@@ -121,6 +131,10 @@ class SharedAttempt:
                 await self._attempt.writer.write(Delta(parts=[part]))
         return None
 
+    def pause(self, request: PauseAtBudget) -> None:
+        """See `PauseAtBudget`."""
+        self._gateway.interrupt(BudgetUsedUp(request.reason, run_id=request.run_id))
+
     def _note_wait(self, _seconds: float) -> None:
         self._queued += 1
         self._waits.waited_s = 0.0  # the limit on the total is for single tasks
@@ -139,4 +153,5 @@ def serve_attempts(mesh: Mesh, find: Callable[[str], SharedAttempt]) -> None:
     mesh.serve(JoinAttempt, lambda request, _: find(request.run_id).join())
     mesh.serve(TunnelRequest, lambda request, _: find(request.run_id).tunnel(request))
     mesh.serve(AppendOutput, lambda request, _: find(request.run_id).log.add_lines(request.text))
+    mesh.serve(PauseAtBudget, lambda request, _: find(request.run_id).pause(request))
     mesh.serve(ExchangeDecision, lambda request, _: find(request.run_id).exchange(request))

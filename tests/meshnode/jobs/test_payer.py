@@ -88,3 +88,32 @@ async def test_each_kind_of_work_stops_at_the_jobs_budget_and_replays(lab, is_de
         result, log, seen = await finish(await lab.submit(node, script, "inner", "detach", budget_usd=50))
         assert seen == [True, ["InvalidInput"] * 3], log
         assert 0 < (len(server.asked) - paid) * USD <= 0.1
+
+
+OWN_KEY_APP = """
+import dspy, meshnode
+app = meshnode.App()
+
+class Ask(dspy.Module):
+    def forward(self, question):
+        try:
+            dspy.LM("openai/gpt-4o", "chat", api_base=BASE, api_key="own", max_tokens=9, cache=False)(question)
+        except Exception:
+            return dspy.Prediction(answer="no")
+        return dspy.Prediction(answer="yes")
+
+app.program("p")(lambda: Ask())
+"""
+
+
+async def test_a_job_pauses_when_its_budget_rejects_a_deployed_programs_own_model(lab):
+    async with Stub(chat_handler("yes")) as server:
+        node = await lab.start("a")
+        await push(node.mesh, [file_of("app.py", f"BASE = {server.base!r}{OWN_KEY_APP}".encode())], (), {})
+        job = await lab.submit(node, SCRIPT, "evaluate", budget_usd=1e-6)
+        with pytest.raises(BudgetUsedUp):
+            await job.wait(60)
+        assert (job.status, server.asked) == ("paused", [])
+        await job.resume(budget_usd=1)
+        _, log, _ = await finish(job)
+        assert len(server.asked) == 2, log
