@@ -55,7 +55,7 @@ class SweepHandle:
         records, missing = [one for one in self._records() if one.status != "deleted"], self._missing()
         rules = self._mesh.state.machine.ledger.rules(account_of_run(self.id))
         is_exact = all(one.status not in ACTIVE for one in records)
-        spent = await spent_by_run(self._mesh, prefix=f"{self.id}.", is_exact=is_exact)
+        spent = await spent_by_run(self._mesh, prefix=self.id, is_exact=is_exact)
         stored, polled = await collect_reports(self._mesh, records)
         unread = [one for one in records if one.run_id not in stored]
         reports = stored | dict(zip((one.run_id for one in unread), await _for_each(unread, self._read), strict=True))
@@ -81,6 +81,7 @@ class SweepHandle:
             spent_usd=sum(one.cost_usd or 0.0 for one in members),
             names=list(dict.fromkeys(name for one in members for name in one.values)),
             members=members,
+            unconfirmed_usd=sum(one.unconfirmed_usd for one in spent.values()),
             missing=missing,
             reason=reason,
         )

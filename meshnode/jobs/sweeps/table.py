@@ -40,6 +40,7 @@ class SweepStatus(msgspec.Struct, frozen=True, kw_only=True):
     """A sweep's table. run: its id. status: "done" only if every member is. names: those of the values.
 
     missing: how many members have not been submitted, and `reason` then says whether they still may be.
+    unconfirmed_usd: see `Spent`. It includes what a crash has left unattributed to a member.
     """
 
     run: str
@@ -49,6 +50,7 @@ class SweepStatus(msgspec.Struct, frozen=True, kw_only=True):
     spent_usd: float
     names: list[str]
     members: list[SweepMember]
+    unconfirmed_usd: float = 0.0
     missing: int = 0
     reason: str = ""
 

@@ -102,6 +102,10 @@ def _report(world, node):
     for row in cluster.get(node, "/models/spent?by=run"):
         reported, unconfirmed = spend[run_id := row["run"].partition(".")[0]]
         spend[run_id] = reported + 100 * row["usd"], unconfirmed + 100 * row.get("unconfirmed_usd", 0)
+    for run, members in statuses.items():
+        if run.id and members and run.workload.kind == "sweep" and node == cluster.names[0]:
+            table = cluster.get(node, run.route)  # which must agree with the other nodes' reports
+            spend[run.id] = 100 * table["spent_usd"], 100 * table["unconfirmed_usd"]
     return Report(
         statuses=statuses,
         outcomes={one["run"]: _outcome(world, node, one) for one in finished},
