@@ -74,6 +74,7 @@ async def test_a_server_does_not_leave_its_vote_to_diskless_nodes(nodes: Nodes, 
 async def test_a_stopped_leader_keeps_its_vote_and_a_retired_server_does_not(nodes: Nodes, tmp_path: Path) -> None:
     await nodes.start_voters(3, tmp_path)
     stopped = nodes.running.pop((await nodes.elected()).name)
+    await until(lambda: [one.state for one in stopped.members()] == ["alive"] * 3, "the leader to see its successors")
     await stopped.drain()
     assert stopped.status()["leader"] != stopped.node_id
     await stopped.stop()
