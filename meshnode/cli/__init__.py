@@ -53,9 +53,10 @@ def _run() -> int:
     import click
 
     from meshnode.cli.commands import cli
+    from meshnode.cli.common.hints import set_mesh_flags
 
     try:
-        code = cli.main(prog_name="meshnode", standalone_mode=False)
+        code = cli.main(prog_name="meshnode", standalone_mode=False, obj=set_mesh_flags)
     except click.exceptions.NoArgsIsHelpError as error:
         error.show()
         return 2
@@ -93,8 +94,9 @@ def _suggest_command(error: click.UsageError) -> str:
 
 
 def _fail(message: str, code: int) -> NoReturn:
+    from meshnode.cli.common.hints import with_mesh_flags
     from meshnode.core.text.redaction import hide_in_text
     from meshnode.core.text.terminal_escaping import visible
 
-    sys.stderr.write(f"error: {visible(' '.join(hide_in_text(message).split()))}\n")
+    sys.stderr.write(f"error: {visible(' '.join(hide_in_text(with_mesh_flags(message)).split()))}\n")
     sys.exit(code)

@@ -121,3 +121,11 @@ def check(command, kind, run, run_id, out):
         return
     assert status_after("resume") in ("queued", "running")
     assert [status_after(verb) for verb in ("cancel", "wait", "delete")] == ["cancelled", "cancelled", "deleted"]
+
+
+def test_a_suggested_command_reaches_the_same_mesh(host):
+    run = host.json("eval", "reverse", f"{host.folder}/project/two.jsonl", "--metric", "exact")["run"]
+    seed = ["--seed", host.nodes[0].seed]
+    suggested = host.meshnode("logs", run, *seed, check=False).stderr.split("`")[1].split()
+    assert suggested == ["meshnode", "runs", "show", run, *seed]
+    assert run in host.meshnode(*suggested[1:]).stdout

@@ -12,6 +12,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from shutil import get_terminal_size
 from typing import Any, Literal, TextIO
 
+from meshnode.cli.common.hints import with_mesh_flags
 from meshnode.core.host.safe_stdout import SafeTextStream
 from meshnode.core.text.terminal_escaping import visible, visible_json
 
@@ -162,7 +163,7 @@ def print_text(text: str) -> None:
 
 def print_status(line: str) -> None:
     """Print a status message to stderr."""
-    sys.stderr.write(visible(line) + "\n")
+    sys.stderr.write(visible(with_mesh_flags(line)) + "\n")
     sys.stderr.flush()
 
 

@@ -84,6 +84,8 @@ def _record(context: click.Context, parameter: click.Parameter, value: Any) -> M
         raise click.BadParameter("cannot be combined with --node; give one of them", param_hint="--seed")
     if connection.no_mesh and connection.is_explicit:
         raise click.BadParameter("cannot be combined with --node or --seed; leave it out", param_hint="--no-mesh")
+    if (on_flags := context.find_root().obj) is not None:  # given by `main`, which prints errors after this context
+        on_flags(connection.flags())
     return connection
 
 

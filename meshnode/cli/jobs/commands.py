@@ -25,7 +25,7 @@ from meshnode.cli.jobs.sweeps import print_sweep, wait_for_sweep
 from meshnode.cli.runs.detached import notify_option, print_run_status
 from meshnode.cli.runs.lookup import NotOneRun, resolve
 from meshnode.cli.setup.node_log import print_node_log
-from meshnode.errors import AppError, MeshError
+from meshnode.errors import AppError, InvalidInput, MeshError
 
 if TYPE_CHECKING:
     from meshnode.core.config.secrets import ConfiguredSecrets
@@ -120,7 +120,11 @@ def submit(
 
         run_here(packed, node, out, as_json=as_json)
         return
-    status = _upload(packed, node)
+    try:
+        status = _upload(packed, node)
+    except KeyboardInterrupt:
+        print_status("if the upload was complete, the node runs it anyway; see `meshnode runs status`, and cancel it")
+        raise
     if packed.request.each:
         wait = shlex.join(["meshnode", "runs", "wait", "--out", str(out or "results"), status["run"], *node.flags()])
         print_status(f"submitted {len(status['members'])} jobs; `{wait}` gets their files")
@@ -155,9 +159,9 @@ def logs(run: str | None, follow: bool, node: MeshConnection) -> None:
         if (target := resolve(run, node)).form == "sweep":
             raise NotOneRun(run, target.run)
         if target.form == "attached":
-            print_local_log(run := target.run)
-        else:
-            follow_log(target.run, node, follow=follow)
+            run = target.run
+            raise InvalidInput(f"run {run} is not a job of the mesh, so it has no log; see `meshnode runs show {run}`")
+        follow_log(target.run, node, follow=follow)
     except MeshError as error:
         try:
             print_local_log(run)  # a job that ran with --here

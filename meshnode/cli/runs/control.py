@@ -238,7 +238,8 @@ def _detached_path(run: str, target: Target) -> str:
         which = f"run {run}" if run == target.run else f"{run!r} means run {target.run}, which"
         raise InvalidInput(
             f"{which} is not detached; give an id that `meshnode runs status` lists; to continue an attached "
-            f"evaluation, optimization or selection, repeat its command with --resume {target.run}"
+            f"evaluation, optimization or selection, repeat its command with --resume {target.run}; to free its space, "
+            "use `meshnode runs prune`"
         )
     if target.form == "upload":
         raise InvalidInput(
