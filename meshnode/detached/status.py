@@ -15,6 +15,7 @@ from meshnode.mesh import Mesh
 from meshnode.models.limits.spend_replication import unreachable_sources
 
 POLL_S = 2.0
+CATCH_UP_ATTEMPTS = 6
 
 
 class RunStatus(msgspec.Struct, frozen=True, kw_only=True):
@@ -66,12 +67,15 @@ async def catch_up(mesh: Mesh) -> bool:
     A leader that is only slow is waited for, because it would commit a cancellation of the wrong "last" run. Raises
     NoLeader if it stays silent.
     """
-    try:
-        await mesh.state.barrier("linearizable", POLL_S)
-    except NoLeader:
-        if mesh.state.freshness.level != "current":
-            return False
-        await mesh.state.barrier("linearizable")
+    for attempts_left in reversed(range(CATCH_UP_ATTEMPTS)):
+        try:
+            await mesh.state.barrier("linearizable", POLL_S)
+            break
+        except NoLeader:
+            if mesh.state.freshness.level != "current":  # a lost leader may be noticed only now
+                return False
+            if not attempts_left:
+                raise
     return True
 
 
