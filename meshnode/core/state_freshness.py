@@ -35,6 +35,7 @@ class Freshness:
     def __init__(self, follow: Callable[[], None], outage: Callable[[], str | None]) -> None:
         self.is_known = False  # stale or current
         self.is_synced = False  # it has been current at least once
+        self.unsent_writes = 0  # they have failed because it could not catch up first
         self.divergence: str | None = None  # why the copy must not be served, and what to do
         self.lifetime = Lifetime()  # ends when the copy's owner is offline, so that no update can follow
         self._follow = follow

@@ -322,7 +322,11 @@ async def catch_up(state: State, timeout_s: float) -> float:
     """Bring the local copy up to date for a write that depends on it, and return the time left. Raises NoLeader."""
     clock = asyncio.get_running_loop().time
     deadline = clock() + timeout_s
-    await state.barrier("linearizable", timeout_s)
+    try:
+        await state.barrier("linearizable", timeout_s)
+    except NoLeader:
+        state.freshness.unsent_writes += 1
+        raise
     return deadline - clock()
 
 

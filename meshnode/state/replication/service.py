@@ -290,7 +290,8 @@ class Replication:
 
     def statistics(self) -> dict[str, Any]:
         """This node's proposals, and the log's counters if it runs a core."""
-        proposals = {"proposals_committed": self._own.committed, "proposals_failed": self._submission.failed}
+        failed = self._submission.failed + self.freshness.unsent_writes
+        proposals = {"proposals_committed": self._own.committed, "proposals_failed": failed}
         return {**proposals, **(self._replica.statistics() if self._replica is not None else {})}
 
     async def synced(self, timeout_s: float = 10.0) -> None:
