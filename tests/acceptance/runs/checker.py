@@ -72,7 +72,7 @@ def violations(world, reports):
 def needless_stops(world, run, members):
     """Yield a violation for each member that has failed, or is paused without a cause."""
     billed = sum(one.cents for one in charges_of(world, run))
-    faults = [one for one in world.faults if one.run is None]
+    faults = [one for one in world.faults if one.run is None and run.submitted_at < one.until]
     # A killed or frozen node keeps the part of a budget that it had leased.
     is_spent = run.budgets and billed >= run.budgets[-1][1] * (0.5 if faults else 0.9) - 2
     has_cause = is_spent or "pause" in run.tried or len(faults) >= 3  # three interruptions pause a job
