@@ -1,7 +1,6 @@
 """A budget stops what it cannot price, and replay gives no response of which it is unsure."""
 
 import asyncio
-import socket
 import time
 import uuid
 
@@ -15,6 +14,7 @@ from tests.meshnode.jobs.replay.conftest import RUN, Job, chat
 from tests.meshnode.jobs.replay.test_named_servers import stop
 from tests.meshnode.jobs.replay.vendors import post
 from tests.meshnode.models.stub import Stub, completion, whole
+from tests.support.ports import free_base
 
 POST = """
 import json, sys, urllib.request
@@ -99,8 +99,7 @@ class App(http.server.BaseHTTPRequestHandler):
         self.wfile.write(json.dumps({"choices": [{"message": {"content": sys.argv[3]}}]}).encode())
 threading.Thread(target=http.server.HTTPServer(("127.0.0.1", int(sys.argv[2])), App).serve_forever, daemon=True).start()
 """
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        port = str(free.getsockname()[1])
+    port = str(free_base())  # an ephemeral one could be taken before the script binds it
     for version in ("broken", "fixed"):
         assert (
             version in (await job.output(f"{POST}{app}print({CHAT})", f"http://127.0.0.1:{port}/v1", port, version))[0]
