@@ -104,7 +104,7 @@ class World:
         self.cluster, self.vendor = cluster, vendor
         self.runs, self.faults, self.pushes, self.writes = [], [], [], []
         self._naming = threading.Lock()
-        self._client = cluster.connect()
+        self._client = cluster.connect(log_level="error")
         self._detached = node_behind(self._client).detached
         self.workloads = workloads_of(self._detached.kinds)
         self.post(cluster.names[0], "/variables/x", {"op": "register", "kind": "int", "value": "0"})
@@ -187,7 +187,8 @@ class World:
         """Deploy a new version of the app, which behaves the same."""
         source = (PROJECT / "app.py").read_bytes() + f"# version {len(self.pushes)}\n".encode()
         reply = self.post(node, "/app/push", {"files": [{"path": "app.py", "data": _base64(source)}]})
-        self.pushes.append(next((one["version"] for one in (reply or {}).get("hosts", []) if one.get("version")), None))
+        versions = {one.get("version") for one in (reply or {}).get("hosts", [])}
+        self.pushes.append(versions.pop() if len(versions) == 1 else None)  # a host that fails keeps its app
 
     def write(self, node, value):
         if reply := self.post(node, "/variables/x", {"op": "set", "value": str(value)}):
