@@ -23,6 +23,7 @@ def main() -> None:
     if (problem := _unsupported_platform()) is not None:  # first: the modules below need POSIX
         sys.exit(f"error: {problem}")
 
+    from meshnode.cli.common.hints import set_mesh_flags
     from meshnode.core.host.safe_stdout import open_standard_streams
     from meshnode.errors import ConfigError, MeshError
 
@@ -45,6 +46,8 @@ def main() -> None:
         # The reader closed the pipe. Redirect stdout, or the final flush would raise again.
         os.dup2(os.open(os.devnull, os.O_WRONLY), result_stream().fileno())
         sys.exit(1)
+    finally:
+        set_mesh_flags(())  # a program may call this function again
     sys.exit(code)
 
 
