@@ -97,6 +97,16 @@ def test_a_laptop_follows_its_network_to_a_new_address_to_nat_and_back(site: Sit
     assert "10.77.99.1" not in (site.lab.folder / "b.log").read_text()
 
 
+def test_a_laptop_finds_a_relay_although_its_connections_outlast_the_move(site: Site) -> None:
+    """Pings over the coordination channel then keep every member alive, so the laptop is never alone."""
+    site.start_and_wait("a")
+    site.start_and_wait("b", *SEED)
+    site.wait_together("a", "b")
+    site.sh("b", "iptables -A OUTPUT -p udp -d 10.77.0.1 -j DROP; ip address add 10.77.0.22/24 dev eth0")
+    site.sh("b", "ip route add 10.77.0.1 dev eth0 src 10.77.0.22")
+    wait_for_address(site, "a", "b", ".invalid:7700")
+
+
 def test_a_box_whose_relay_falls_silent_switches_to_a_member_that_is_not_its_seed(site: Site) -> None:
     site.add_nat("box", "10.77.0.9")  # UDP gets out, so only the dial-back check reveals the NAT
     site.start_and_wait("a")

@@ -83,6 +83,7 @@ class AddressMonitor:
         self._relay = relay
         self._uplink = uplink
         self._last_seed = ANY_HOST
+        self._has_moved = False  # the route to the mesh has changed since a member last dialed this node
         self._switching = asyncio.Lock()  # an isolated node retries its seeds while `run` looks for a relay
         self.direct = DirectAddress(membership.me.address, membership.me.channels)
         self.reason = FORCED if policy.outbound_only else ""
@@ -173,7 +174,9 @@ class AddressMonitor:
         while True:
             await asyncio.sleep(POLL_S)
             is_isolated = self._membership.statistics()["live"] == 1
-            if route != (route := self._route()) or (is_isolated and not was_isolated):
+            is_new_route = route != (route := self._route())
+            self._has_moved |= is_new_route
+            if is_new_route or (is_isolated and not was_isolated):
                 interval_s, checked_at = RECHECK_S / 2, -math.inf
             elif refuted != (refuted := self._refuted()) or is_isolated:
                 interval_s = min(interval_s, ISOLATED_S)
@@ -211,7 +214,9 @@ class AddressMonitor:
         reason = await self._consult(witnesses)
         if reason is None and self._policy.may_move and not is_own_ip(self.direct.host):
             self._move(self._hosts(*witnesses)[0])  # unconfirmed, but the present address is certainly wrong
-        if reason == "" or not witnesses or self._relay.attached() or (reason is None and self._witnesses("alive")):
+        # Pings over TCP keep members alive while gossip is lost. That is their fault, unless this node has moved.
+        is_their_fault = reason is None and bool(self._witnesses("alive")) and not self._has_moved
+        if reason == "" or not witnesses or self._relay.attached() or is_their_fault:
             return
         with suppress(OSError):
             endpoint = await self._uplink.find_relay()
@@ -272,6 +277,7 @@ class AddressMonitor:
             if verdict is None:
                 break
             if not verdict.blocked:
+                self._has_moved = False
                 return host, verdict
             first = first or verdict
         return hosts[0], first
