@@ -63,6 +63,7 @@ _OF_ROUNDS = (rounds.OpenRound, rounds.Submit, rounds.Commit, rounds.Show, round
 _OF_LEDGER = (ledger.Limit, ledger.Take)
 _WITH_LEDGER = formats.SINCE[ledger.Take]
 _WITH_RUNS = formats.SINCE[runs.CreateRun]
+_WITH_CHILDREN = formats.SINCE[runs.CreateChildRun]
 _WITH_KEYS = formats.SINCE[api_keys.AddKey]
 _WITH_PROMOTIONS = formats.SINCE[promotions.Promote]
 _WITH_RANKINGS = formats.SINCE[rounds.OpenRankedRound]
@@ -331,7 +332,8 @@ class Machine:
         )
         if written < _WITH_RANKINGS:
             return chunks
-        return itertools.chain(chunks, (_part(_encoder.encode(one)) for one in (len(ranked), *ranked)))
+        later = (len(ranked), *ranked, *([dict(self.runs.payers)] if written >= _WITH_CHILDREN else ()))
+        return itertools.chain(chunks, (_part(_encoder.encode(one)) for one in later))
 
     def restore(self, chunks: Iterable[bytes]) -> None:
         """Replace the state with a snapshot, split into chunks at any boundaries. Raises SnapshotRefused."""
@@ -365,6 +367,8 @@ class Machine:
             if header.format_version >= _WITH_RANKINGS:
                 ranked = msgspec.msgpack.decode(next(parts, b""), type=int)
                 restored_rounds += [_ranked_round_decoder.decode(next(parts, b"")) for _ in range(ranked)]
+            if header.format_version >= _WITH_CHILDREN:
+                restored_runs.payers = msgspec.msgpack.decode(next(parts, b""), type=dict[str, tuple[str, ...]])
         except UNDECODABLE as error:
             raise SnapshotRefused(f"cannot decode the snapshot ({error})") from None
         if not all(0 < len(each.history) <= each.declaration.history for each in restored_variables):
@@ -448,10 +452,7 @@ class Machine:
         if isinstance(command, _OF_LEDGER):
             return _encoder.encode(self.ledger.apply(self.log_ms, command))
         if isinstance(command, runs.COMMANDS):
-            record = self.runs.apply(command, keeps_ended=self.format >= formats.SINCE[runs.AdoptRun])
-            if isinstance(record, runs.RunRecord):
-                self._changes.append(record)
-            return _encoder.encode(record)
+            return _encoder.encode(self._apply_to_runs(command))
         if isinstance(command, api_keys.COMMANDS):
             return _encoder.encode(self.api_keys.apply(command))
         if isinstance(command, promotions.COMMANDS):
@@ -463,6 +464,14 @@ class Machine:
         if change is not None:
             self._changes.append(change)
         return _encoder.encode(result)
+
+    def _apply_to_runs(self, command: runs.Command) -> runs.RunRecord | Refusal:
+        keeps_ended = self.format >= formats.SINCE[runs.AdoptRun]
+        record = self.runs.apply(command, keeps_ended=keeps_ended)
+        if isinstance(record, runs.RunRecord):
+            children = [self.runs.apply(one, keeps_ended=keeps_ended) for one in self.runs.for_children(command)]
+            self._changes += [record, *(one for one in children if isinstance(one, runs.RunRecord))]
+        return record
 
     def _run_all(self, index: int, data: bytes, count: int) -> bytes | list[bytes] | None:
         """Execute the commands of a Runs as one batch."""

@@ -44,6 +44,7 @@ SINCE: dict[type, int] = {
     rounds.OpenRankedRound: 5,
     rounds.ShowRanking: 5,
     runs.AdoptRun: 5,
+    runs.CreateChildRun: 6,
     Json: 6,  # as the initial value of a Register
 }
 

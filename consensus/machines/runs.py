@@ -6,6 +6,8 @@ Inputs and rows never enter the log. Two rules keep them safe:
     2. Only the current epoch can change the list of copies or report an outcome.
 
 An owner acknowledges a row once every listed copy has it, so every possible successor has every acknowledged row.
+
+A run that a job has submitted is its child. The job, and each job above it, pays for the child and controls it.
 """
 
 from __future__ import annotations
@@ -24,6 +26,7 @@ MAX_DELETED = 20_000  # records that stay so that a holder which was down also d
 MAX_UNFINISHED = 200
 MAX_UNFINISHED_MEMBERS = 1800  # of sweeps, which are counted apart from other runs
 MAX_COMMAND_BYTES = 4096
+MAX_DEPTH = 8  # of children
 
 Status: TypeAlias = Literal["queued", "running", "paused", "done", "failed", "cancelled", "deleted"]
 Action: TypeAlias = Literal["pause", "resume", "retry", "cancel", "delete"]
@@ -119,6 +122,12 @@ class CreateSweepMember(CreateRun, array_like=True, frozen=True, tag="run.member
     """Queue a member of a sweep. Earlier formats would count it against `MAX_UNFINISHED`."""
 
 
+class CreateChildRun(CreateRun, array_like=True, frozen=True, tag="run.child"):
+    """Queue a run, or a member of a sweep, that the job `parent` has submitted."""
+
+    parent: str = ""
+
+
 class ClaimRun(msgspec.Struct, array_like=True, frozen=True, tag="run.claim"):
     """Make `copy.node` the owner in the next epoch, if `epoch` is still current."""
 
@@ -167,17 +176,23 @@ class AdoptRun(msgspec.Struct, array_like=True, frozen=True, tag="run.adopt"):
     score: float | None = None
 
 
-Command: TypeAlias = CreateRun | CreateSweepMember | ClaimRun | SetCopies | ReportRun | ControlRun | AdoptRun
+Command: TypeAlias = (
+    CreateRun | CreateSweepMember | CreateChildRun | ClaimRun | SetCopies | ReportRun | ControlRun | AdoptRun
+)
 COMMANDS = (CreateRun, ClaimRun, SetCopies, ReportRun, ControlRun, AdoptRun)
 
 
 class RunRecords:
-    """All records, in order of creation. Deleting a run moves its record to the end."""
+    """All records, in order of creation. Deleting a run moves its record to the end.
+
+    payers: for each child, and for a sweep of children, the jobs above it, starting with its parent.
+    """
 
     def __init__(self) -> None:
         self._by_id: dict[str, RunRecord] = {}
         self.revision = object()  # replaced at each change, so that periodic work can skip unchanged records
         self._unfinished: dict[str, RunRecord] = {}
+        self.payers: dict[str, tuple[str, ...]] = {}
 
     def __len__(self) -> int:
         return len(self._by_id)
@@ -189,9 +204,38 @@ class RunRecords:
         """Return a record, or None."""
         return self._by_id.get(run_id)
 
+    def with_members(self, run_id: str) -> list[RunRecord]:
+        """Return the record of a run, or those of a sweep's members in order, including deleted ones."""
+        if (record := self.get(run_id)) is not None:
+            return [record]
+        prefix = f"{run_id}."
+        return [self._by_id[one] for one in sorted(one for one in self._by_id if one.startswith(prefix))]
+
     def unfinished(self) -> list[RunRecord]:
         """Return the queued, running and paused runs, in no particular order."""
         return list(self._unfinished.values())
+
+    def unfinished_children(self, job: str) -> list[RunRecord]:
+        """Return the unfinished runs that a job pays for, ordered by id."""
+        found = (run_id for run_id in self._unfinished if job in self.payers.get(run_id, ())) if self.payers else ()
+        return [self._by_id[run_id] for run_id in sorted(found)]
+
+    def charged_with(self, run_id: str) -> list[str]:
+        """Return the other runs whose budgets apply to a run: its sweep, then each job above it and its sweep."""
+        return [one for run in (run_id, *self.payers.get(run_id, ())) for one in (run, sweep_of(run)) if one][1:]
+
+    def for_children(self, command: Command) -> list[ControlRun]:
+        """Return the commands that follow from one that was just applied.
+
+        A child that has paused itself waits for a restarted parent, which first gets its new budget.
+        """
+        if not isinstance(command, ControlRun) or command.action not in ("cancel", "pause", "resume"):
+            return []
+        children = self.unfinished_children(command.run_id)
+        if command.action == "resume":
+            is_done = self._by_id[command.run_id].status == "done"
+            children = [one for one in children if one.status == "paused" and (is_done or not one.reason)]
+        return [ControlRun(one.run_id, command.action) for one in children]
 
     @property
     def is_at_old_limit(self) -> bool:
@@ -216,6 +260,11 @@ class RunRecords:
             del self._by_id[result.run_id]
             if len(deleted := [one.run_id for one in self if one.status == "deleted"]) >= MAX_DELETED:
                 del self._by_id[deleted[0]]
+                for name in (deleted[0], sweep_of(deleted[0])):
+                    self.payers.pop(name, None)
+        elif isinstance(command, CreateChildRun):
+            for name in filter(None, (result.run_id, sweep_of(result.run_id))):
+                self.payers[name] = command.parent, *self.payers.get(command.parent, ())
         self.revision = object()
         self._by_id[result.run_id] = self._unfinished[result.run_id] = result
         if result.status not in UNFINISHED:
@@ -244,6 +293,8 @@ class RunRecords:
         if isinstance(command, CreateRun):
             if record is not None:
                 return "this run exists already"
+            if isinstance(command, CreateChildRun) and (why := self._why_no_child(command.parent)):
+                return why
             created = RunRecord(command.run_id, command.spec, command.copies, command.copies[0].node, command.budget)
             return self.why_full(command.run_id) or created
         if isinstance(command, AdoptRun):
@@ -256,6 +307,11 @@ class RunRecords:
         if not isinstance(command, ControlRun):
             return _apply_fenced(record, command)
         allowed, status = _TRANSITIONS[command.action]
+        if children := self.unfinished_children(record.run_id):
+            if command.action == "delete":
+                return f"it pays for the unfinished run {children[0].run_id}; cancel it first"
+            if record.status == "done":  # only its children are left to control
+                return replace(record, budget=command.budget or record.budget)
         if record.status not in allowed:
             return f"cannot {command.action} a run that is {record.status}"
         if status == "queued" and record.status not in UNFINISHED and (full := self.why_full(command.run_id)):
@@ -265,6 +321,13 @@ class RunRecords:
         if command.action == "resume" and record.status == "running" and command.budget is None:
             return record
         return replace(record, status=status, reason="", budget=command.budget or record.budget)
+
+    def _why_no_child(self, parent: str) -> str | None:
+        if (record := self.get(parent)) is None or record.status != "running":
+            return f"job {parent[:64]} is not running, so it can submit nothing; resume it"
+        if len(self.payers.get(parent, ())) >= MAX_DEPTH:
+            return f"jobs can be nested {MAX_DEPTH} deep at most; check whether the script submits itself"
+        return None
 
     def why_full(self, run_id: str, count: int = 1) -> str | None:
         """Return why there is no room for `count` more unfinished runs like this one, or None."""

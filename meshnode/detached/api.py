@@ -43,7 +43,7 @@ from meshnode.evaluation.results import EvaluationResult, Row, Spent
 from meshnode.evaluation.spending import spent_by_run, spent_on
 from meshnode.evaluation.stored_row import to_row
 from meshnode.mesh import Mesh
-from meshnode.models.limits.run_budget import budget_limit
+from meshnode.models.limits.run_budget import account_of_run, budget_limit
 from meshnode.optimization.demos import Selection
 from meshnode.optimization.demos.request import KIND as SELECTION
 from meshnode.optimization.demos.request import DetachedSelectOptions
@@ -67,6 +67,7 @@ class DetachedRuns:
 
     def __init__(self, mesh: Mesh, engine: Engine, voters: Callable[[], Collection[str]]) -> None:
         self._mesh = mesh
+        self._engine = engine
         self.placement = Placement(mesh, voters)
         self.submitter = Submitter(mesh, engine, self.placement)
         self._uploads = Uploads(mesh)
@@ -123,10 +124,13 @@ class DetachedRuns:
     async def get(self, run: str) -> RunHandle:
         """Return the handle for an id, for the newest run with a name, or for "last". Raises InvalidInput, NoLeader.
 
-        "last" is the caller's own newest run, or else anybody's.
+        "last" is the caller's own newest run, or else anybody's. A job's children count only inside it.
         """
         is_current = await catch_up(self._mesh)
         records, user = self._records(), current_user()
+        if run == LAST:
+            payers, job = self._mesh.state.machine.runs.payers, self._engine.enclosing_job
+            records = [one for one in records if payers.get(one.run_id, (job,))[0] == job]
         own = [one for one in records if user_in(one.spec.by) == user] if run == LAST and user else []
         for record in own or records:
             if run and run in (record.run_id, record.spec.name, LAST):
@@ -346,8 +350,10 @@ class RunHandle:
             return MeshError(f"{run} was {record.status}")
         if not record.reason:  # only a budget pauses a run with a reason
             return MeshError(f"{run} is paused; continue with `{resume}`")
-        is_own_budget = record.budget is not None and not (await self._stored_status()).refusals
-        option = " --budget-usd USD" if is_own_budget else ""
+        used_up = {one.account for one in (await self._stored_status()).refusals}
+        payers = [one for one in self._mesh.state.machine.runs.charged_with(self.id) if account_of_run(one) in used_up]
+        option = " --budget-usd USD" if payers or (record.budget is not None and not used_up) else ""
+        resume = f"meshnode runs resume {payers[0]}" if payers else resume
         return BudgetUsedUp(f"{run} is paused: {record.reason}; continue with `{resume}{option}`")
 
     async def _stored_status(self) -> StoredStatus:

@@ -124,3 +124,28 @@ class PollOwner(Request[LiveProgress | None], array_like=True, frozen=True):
 
     run_id: str
     wake: bool = False
+
+
+class PauseAtBudget(Request[None], array_like=True, frozen=True):
+    """Reports that a job's budget has rejected a request that does not pass its gateway."""
+
+    command: ClassVar[str] = "mesh.jobs.budget"
+    reply: ClassVar[Any] = None
+
+    run_id: str
+    reason: str
+
+
+class ExchangeDecision(Request[bytes | None], array_like=True, frozen=True):
+    """Requests the decision that a job has stored under a key. If there is none, `value` is stored.
+
+    It is that of a demo selection, or the id of a submission. An attempt gets each id once, so equal ones differ.
+    """
+
+    command: ClassVar[str] = "mesh.jobs.decision"
+    reply: ClassVar[Any] = bytes | None
+
+    run_id: str
+    key: bytes
+    value: bytes | None = None
+    is_submission: bool = False

@@ -16,6 +16,7 @@ import structlog
 from channels.text import readable
 from consensus.machines.runs import ACTIVE, ClaimRun, Copy, ReportRun, RunRecord
 from meshnode.core.text.redaction import hide_in_text
+from meshnode.detached.children import pause_job
 from meshnode.detached.copy_writer import CopyWriter
 from meshnode.detached.local_store import LocalStore
 from meshnode.detached.messages import (
@@ -43,7 +44,7 @@ from meshnode.evaluation.request_rows import KIND as JOB
 from meshnode.evaluation.wind_down import WindDown
 from meshnode.mesh import Caller, Mesh
 from meshnode.models.limits.budget_refusals import BudgetRefusal, take_refusals
-from meshnode.models.limits.run_budget import account_of_run
+from meshnode.models.limits.run_budget import account_of_run, jobs_stopped_by
 from meshnode.programs.tasks.run_context import run_context
 from meshnode.storage.copies import Delta, fence_of
 
@@ -312,6 +313,9 @@ class RunOwnership:
             return "paused", str(error)
         except BudgetUsedUp as error:
             owned.refusals = await self._shared_budgets_used_up(record)
+            for account in {one.account for one in owned.refusals}:
+                for job in jobs_stopped_by(self._mesh, record.run_id, account):
+                    await pause_job(self._mesh, job, str(error))  # before its script learns of this pause, and fails
             return "paused", f"{error}{RESUMES if owned.refusals else ''}"
         except asyncio.CancelledError:
             writer.close()

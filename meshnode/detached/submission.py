@@ -9,13 +9,14 @@ from copy import copy as shallow_copy
 from functools import partial
 from typing import Any
 
-import structlog
 from msgspec import to_builtins
 from msgspec.structs import replace
 
-from consensus.machines.runs import ControlRun, Copy, CreateRun, CreateSweepMember, RunSpec, sweep_of
+from consensus.machines.runs import ControlRun, Copy, CreateChildRun, CreateRun, CreateSweepMember, RunSpec, sweep_of
 from meshnode.core.fan_out import alive_peers, request_all
 from meshnode.detached import inputs
+from meshnode.detached.children import Parent, find_parent
+from meshnode.detached.chunks import read_in_thread
 from meshnode.detached.execution import Engine
 from meshnode.detached.messages import AbortUpload, PollSubmitter, ShareRows, WriteCopy
 from meshnode.detached.notifications import webhook_part
@@ -28,17 +29,17 @@ from meshnode.detached.transfer import write_copy
 from meshnode.errors import InvalidInput, MeshError, OutcomeUnknown, StorageError, Unreachable
 from meshnode.evaluation.dataset import Examples
 from meshnode.evaluation.options import DetachedOptions, validated
+from meshnode.evaluation.pinning import PINNED
 from meshnode.evaluation.run_writer import user_at_host
 from meshnode.evaluation.scheduler.code_view import view_for
+from meshnode.evaluation.scheduler.eligible_nodes import still_offers
 from meshnode.mesh import Mesh
-from meshnode.models.limits.run_budget import account_of_run
+from meshnode.optimization.demos import weights
 from meshnode.programs.tasks.run_code import CODE
 from meshnode.storage.copies import Delta, Part, fence_of
 from meshnode.storage.growth_limit import FULL
 from meshnode.storage.runs import MESH, NAME, Checkpoint, Run, new_run, storable
 from meshnode.workers.deploy.pinning import deployed_code
-
-log = structlog.get_logger("meshnode.detached")
 
 ABORT_S = 10.0
 
@@ -82,25 +83,18 @@ class Submitter:
 
     async def submit(self, kind: RunKind, program: str, examples: Examples, given: Mapping[str, Any]) -> str:
         """Submit a run. Returns its id once its inputs and record are durable."""
-        await self.require_outside_budgeted_job()
+        parent = await self.parent()
         if kind.prepare is None:
             raise InvalidInput(f"a run of the kind {kind.name!r} has its own way to be submitted; use that")
         options = {name: value for name, value in given.items() if value is not None}
         options = validated("a detached run", kind.options, options, budget_means=kind.budget_means)
         settings = {name: value for name in DetachedOptions.__annotations__ if (value := options.pop(name, None))}
         prepared = await kind.prepare(Submission(self._mesh, self._placement, program, examples, options, given))
-        return await self._store(prepared, {**settings, **prepared.settings})
+        return await self._store(prepared, {**settings, **prepared.settings}, parent)
 
-    async def require_outside_budgeted_job(self) -> None:
-        """Raise InvalidInput inside a job with a budget, which cannot cover a run that may outlive it; else warn."""
-        if job := self._engine.enclosing_job:
-            await self._mesh.state.barrier("linearizable")
-            if any(self._mesh.state.machine.ledger.rules(account_of_run(one)) for one in (job, sweep_of(job))):
-                raise InvalidInput(
-                    f"the budget of job {job} cannot cover a detached run, a job or a sweep; run it attached, or "
-                    "submit it from outside the job"
-                )
-            log.warning(f"this run is separate from job {job}: it is not charged to the job, and is not replayed")
+    async def parent(self) -> Parent | None:
+        """Return the job that pays for this process's submissions, if any. Raises InvalidInput or NoLeader."""
+        return await find_parent(self._mesh, self._engine.enclosing_job)
 
     async def commit(
         self,
@@ -113,6 +107,7 @@ class Submitter:
         webhook: Part | None = None,
         placement: Placement | None = None,
         reused: RowSource | None = None,
+        parent: Parent | None = None,
     ) -> None:
         """Choose a run's copies, upload its data to them and commit its record. A failure removes the uploads.
 
@@ -143,7 +138,8 @@ class Submitter:
                 spec = spec if total is None else replace(spec, total=total())
                 is_proposed = True
                 create = CreateSweepMember if sweep_of(run.run_id) else CreateRun
-                await self._mesh.state.propose(create(run.run_id, spec, tuple(copies), budget_usd))
+                given = run.run_id, spec, tuple(copies), budget_usd
+                await self._mesh.state.propose(CreateChildRun(*given, parent.job) if parent else create(*given))
         except BaseException as error:
             if is_proposed and isinstance(error, OutcomeUnknown):
                 raise OutcomeUnknown(f"{error}; check with `meshnode runs status {run.run_id}`") from None
@@ -158,7 +154,7 @@ class Submitter:
         is_complete = any(copy.store == one.store for one in holders)  # a copy that is not listed may be outdated
         return Destination(partial(self._upload, run_id, [copy]), share if is_complete else None)
 
-    async def _store(self, submission: PreparedSubmission, more: dict[str, Any]) -> str:
+    async def _store(self, submission: PreparedSubmission, more: dict[str, Any], parent: Parent | None) -> str:
         prepared, options = submission.run, submission.options
         webhook = webhook_part(more.pop("notify")) if "notify" in more else None
         shipment = self._shipment
@@ -168,11 +164,18 @@ class Submitter:
             options = inputs.encode_options(inputs.decode_options(options) | {SHIPS_CODE: True})
         run = new_run(prepared.program, prepared.kind, {**prepared.settings, "by": user_at_host(), **more}, "")
         settings, count = run.settings, 0
+        examples = inputs.encode_examples(submission.examples, settings.get("limit"))
+        if parent is not None:
+            chunks = [one async for one in examples]
+            given = [run.kind, run.program, settings.get(NAME), options.data, *(part.data for part, _ in chunks)]
+            if earlier := await parent.repeat_run(run.run_id, given, self._pinned(submission)):
+                return earlier
+            examples = read_in_thread(iter(chunks))
 
         async def deltas() -> AsyncIterator[Delta]:
             nonlocal count
             yield Delta(parts=[options], checkpoints=[] if prepared.state is None else [Checkpoint(0, prepared.state)])
-            async for part, so_far in inputs.encode_examples(submission.examples, settings.get("limit")):
+            async for part, so_far in examples:
                 count = so_far
                 yield Delta(parts=[part])
             if shipment is not None:
@@ -182,8 +185,15 @@ class Submitter:
         name, created_ms = settings.get(NAME, ""), int(run.created * 1000)
         spec = RunSpec(run.kind, prepared.program, settings.get("metric", ""), 0, name, created_ms, settings["by"])
         budget_usd, total = submission.budget_usd, submission.total
-        await self.commit(run, spec, budget_usd, deltas(), total=lambda: total or count, webhook=webhook)
+        await self.commit(run, spec, budget_usd, deltas(), total=lambda: total or count, webhook=webhook, parent=parent)
         return run.run_id
+
+    def _pinned(self, submission: PreparedSubmission) -> list[object]:
+        """Return the code, state and variables that a run starts with."""
+        apps = {one.app for one in self._mesh.members() if still_offers(one, submission.run.program, {})}
+        settings = {**submission.run.settings, **submission.settings}
+        settings[PINNED] = weights.DEFAULTS | settings.get(PINNED, {})  # the first selection registers them
+        return [self._shipment.code.files if self._shipment else apps, settings]
 
     async def _check_format(self) -> None:
         state = self._mesh.state

@@ -13,6 +13,7 @@ from meshnode.errors import MeshError
 from meshnode.evaluation.results import Spent
 from meshnode.mesh import Mesh, Request
 from meshnode.models.limits import spend_records
+from meshnode.models.limits.run_budget import with_children
 from meshnode.models.limits.service import GetQuotaWaiters
 from meshnode.models.limits.spend_replication import mesh_spend, replica_candidates, spend_report
 from meshnode.models.routing.advertisements import GetOffers
@@ -31,11 +32,14 @@ async def spent_on(mesh: Mesh, run_id: str, *, is_exact: bool = True) -> Spent |
 async def spent_by_run(mesh: Mesh, only: str = "", *, prefix: str = "", is_exact: bool = True) -> dict[str, Spent]:
     """Return the known spending by run id: of one run, or else of the costliest ones whose ids have this prefix.
 
+    That of a job includes the runs that it has submitted.
     is_exact: ask every node, as a final result needs. Repeated reports must not; see `spend_report`.
     """
     query = spend_records.GetSpend("run", only=only, prefix=prefix)
     try:
-        sums = await (_exact_spend(mesh, query) if is_exact else spend_report(mesh, query, POLL_S))
+        sums = await with_children(
+            mesh, query, lambda one: _exact_spend(mesh, one) if is_exact else spend_report(mesh, one, POLL_S)
+        )
     except MeshError:
         return {}
     return {

@@ -21,6 +21,7 @@ from meshnode.cluster.security.keyfile import KeyFile, make_key
 from meshnode.cluster.security.keyring import KeyRing
 from meshnode.core.audit import audit, current_actor
 from meshnode.detached.api import DetachedRuns, RunHandle
+from meshnode.detached.children import Parent
 from meshnode.detached.chunks import chunk_parts, read_in_thread
 from meshnode.detached.copy_writer import CopyWriter
 from meshnode.detached.local_store import LocalStore
@@ -54,7 +55,7 @@ from meshnode.mesh import Mesh
 from meshnode.models.limits.run_budget import commit_budget, within_budget
 from meshnode.shipping.project import project_chunks
 from meshnode.storage.copies import Delta, Part, fence_of
-from meshnode.storage.runs import NAME, Run, new_run, resolve_run
+from meshnode.storage.runs import NAME, Run, new_run, new_run_id, resolve_run
 
 log = structlog.get_logger("meshnode.jobs")
 
@@ -94,10 +95,14 @@ class Jobs:
     async def submit_stream(self, request: JobRequest, content: AsyncIterable[bytes]) -> JobHandle:
         """Submit a job whose files arrive as a stream: their contents, concatenated in the order of the project."""
         request.check()
-        await self._detached.submitter.require_outside_budgeted_job()
         if request.each:
             raise InvalidInput("`each` makes a sweep; use jobs.sweep, or POST /sweeps")
-        return await self._submit(request, content)
+        run_id, parent = new_run_id(), await self._detached.submitter.parent()
+        if parent is not None:
+            repeated, request = await _repeat(parent, run_id, request, content)
+            if repeated:
+                return _as_job(await self._detached.submitted(repeated, KIND))
+        return await self._submit(request, content, parent, run_id)
 
     async def sweep(
         self,
@@ -117,8 +122,11 @@ class Jobs:
     async def sweep_stream(self, request: JobRequest, content: AsyncIterable[bytes]) -> SweepHandle:
         """Submit a sweep whose files arrive as for `submit_stream`. A failure cancels the members so far."""
         request.check()
-        await self._detached.submitter.require_outside_budgeted_job()
         members, sweep = request.members(), SweepHandle(self._mesh, self._detached, f"sweep-{secrets.token_hex(5)}")
+        if (parent := await self._detached.submitter.parent()) is not None:
+            repeated, request = await _repeat(parent, sweep.id, request, content)
+            if repeated:
+                return SweepHandle(self._mesh, self._detached, repeated)
         await self._check_sweep(sweep, request, len(members))
         reused = {} if request.reuse is None else await self._counterparts(request.reuse, members)
         if request.budget_usd is not None:
@@ -137,7 +145,7 @@ class Jobs:
                     files = read_in_thread(iter(partial(spool.read, 1 << 20), b""))
                     run_id = member_id(sweep.id, at + 1, len(members))
                     reusing = msgspec.structs.replace(member, reuse=reused.get(at))
-                    jobs.append(await self._submit(reusing, files, run_id, values, len(members)))
+                    jobs.append(await self._submit(reusing, files, parent, run_id, values, len(members)))
         except BaseException as error:
             with suppress(MeshError):
                 await asyncio.shield(sweep.cancel())
@@ -205,7 +213,8 @@ class Jobs:
         self,
         request: JobRequest,
         content: AsyncIterable[bytes],
-        run_id: str = "",
+        parent: Parent | None,
+        run_id: str,
         values: grid.Values | None = None,
         members: int = 0,
     ) -> JobHandle:
@@ -214,7 +223,7 @@ class Jobs:
         run, reused = await self._new_run(request, run_id)
         earlier = None if reused is None else self._mesh.state.machine.runs.get(reused.run_id)
         is_from_python = current_actor().name.startswith("unix:")  # the command line has its own warning
-        if is_from_python and earlier is not None and earlier.budget and request.budget_usd is None:
+        if is_from_python and parent is None and earlier is not None and earlier.budget and request.budget_usd is None:
             log.warning("the job has no budget, unlike the one that it reuses", run=run.run_id, reused=earlier.run_id)
         created_ms = int(run.created * 1000)
         spec = RunSpec(KIND, request.title, "", members, request.name or "", created_ms, run.settings["by"])
@@ -227,6 +236,7 @@ class Jobs:
             placement=placement,
             webhook=webhook,
             reused=None if reused is None else _rows_of(reused),
+            parent=parent,
         )
         if self._mesh.me.role == "node":  # a client's log is its user's terminal
             audit("job.submit", target=run.run_id, by=spec.by)
@@ -332,6 +342,19 @@ def _as_job(handle: RunHandle) -> JobHandle:
     if not isinstance(handle, JobHandle):
         raise InvalidInput(f"run {handle.id} is not a job; see `meshnode runs status {handle.id}`")
     return handle
+
+
+async def _repeat(
+    parent: Parent, run_id: str, request: JobRequest, content: AsyncIterable[bytes]
+) -> tuple[str, JobRequest]:
+    """Return the id of the job or sweep that a parent has submitted before, or else "" and what to submit now."""
+    given = [request.command, request.env, request.stdin, request.each, request.name]
+    earlier, is_same = await parent.repeat_job(run_id, given, [request.project.digest, request.spec(seed=0)])
+    if not is_same:
+        return "", msgspec.structs.replace(request, reuse=earlier or request.reuse)
+    async for _ in content:  # an HTTP client reads the response only after its upload
+        pass
+    return earlier, request
 
 
 def _command_key(job: parts.JobSpec | JobRequest) -> bytes:

@@ -22,7 +22,7 @@ VERSIONS = 100  # the packages of the first attempt
 # 150 has the prices; see `terms`
 CHOICE_PAGES = 200  # see `replay.notes`
 LOG_PAGES = 1_000
-DECISIONS = 500_000  # of demo selections; see `replay.shared_attempt`
+DECISIONS = 500_000  # see `replay.shared_attempt`
 PROJECT_CHUNKS = 1_000_000  # the contents of all files, concatenated in list order
 FILE_CHUNKS = 2_000_000
 RESULT_CHUNKS = 3_000_000

@@ -12,8 +12,8 @@ from pathlib import Path
 from channels.text import readable
 from meshnode.core.config.node import Config
 from meshnode.core.text.json_text import to_json
+from meshnode.detached.messages import ExchangeDecision
 from meshnode.errors import UnknownMethod
-from meshnode.jobs.replay.shared_attempt import ExchangeDecision
 from meshnode.jobs.startup._meshnode_evaluations import report_result
 from meshnode.jobs.startup._meshnode_redirect import GATEWAY_VARIABLE
 from meshnode.jobs.workspace import FOLDER_VARIABLE, JOB_VARIABLE, TAGS_VARIABLE

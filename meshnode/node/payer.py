@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from consensus.machines.runs import sweep_of
 from meshnode.errors import UnknownMethod
 from meshnode.evaluation.scheduler.messages import RunTask
-from meshnode.mesh import Member, Request
+from meshnode.mesh import Member, Mesh, Request
 from meshnode.models.limits.run_budget import NESTED_LEVEL, SWEEP_LEVEL, budgeted_runs
 from meshnode.optimization.demos.messages import Begin
 from meshnode.programs.tasks.run_context import split_payer
@@ -19,8 +19,9 @@ from meshnode.programs.tasks.tool_calls import CallTool
 class Payer:
     """job: the job that this node is a client in, which pays for everything that it starts."""
 
-    def __init__(self, node_id: str) -> None:
+    def __init__(self, node_id: str, mesh: Mesh) -> None:
         self._node_id = node_id
+        self._mesh = mesh
         self.job = ""
 
     def charge(self, message: Request[Any], peer: Member | None) -> Request[Any]:
@@ -38,6 +39,8 @@ class Payer:
 
     def _payer_of(self, run: str, peer: Member | None) -> tuple[str, bool]:
         """Return the payer of a run's work, and whether it is an attached run with a budget."""
+        if peer and peer.protocol_level < NESTED_LEVEL and (self.job or run) in self._mesh.state.machine.runs.payers:
+            raise UnknownMethod(f"the release of {peer.name} cannot charge a run to the job above it; upgrade it")
         if not self.job:
             return run, (self._node_id, run) in budgeted_runs
         run = split_payer(run)[1] or run

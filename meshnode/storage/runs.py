@@ -213,15 +213,19 @@ def new_run(program: str, kind: str, settings: Mapping[str, Any] | None, run_id:
     now = time.time()
     if mesh_id := _current_mesh.get():
         settings = {MESH: mesh_id, **(settings or {})}
-    chosen = run_id or f"{time.strftime('%Y%m%d-%H%M%S', time.gmtime(now))}-{secrets.token_hex(3)}"
     return Run(
-        run_id=check_run_id(chosen),
+        run_id=check_run_id(run_id or new_run_id(now)),
         kind=kind,
         program=readable(program),
         created=now,
         settings=storable(settings or {}),
         summary=run_by_us(),
     )
+
+
+def new_run_id(now: float | None = None) -> str:
+    """Generate the id of a run that starts now."""
+    return f"{time.strftime('%Y%m%d-%H%M%S', time.gmtime(now))}-{secrets.token_hex(3)}"
 
 
 def is_generated_id(run: str) -> bool:

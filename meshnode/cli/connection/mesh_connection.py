@@ -4,10 +4,12 @@
 --seed                   a temporary client, which joins through the seed
 a node on this machine   its HTTP API; among several, those of the saved mesh
 the saved mesh           a temporary client, because this machine's node is stopped
+the enclosing job        a temporary client, whose work that job pays for
 """
 
 from __future__ import annotations
 
+import os
 from contextlib import ExitStack
 from dataclasses import dataclass, field
 from functools import cached_property
@@ -54,7 +56,7 @@ class MeshConnection:
     @cached_property
     def is_temporary(self) -> bool:
         """Whether the mesh is reached through a temporary client, which ends with the command."""
-        return bool(self.seeds) or (self.node is None and not running() and load_saved_mesh() is not None)
+        return bool(self.seeds) or (self.node is None and not running() and bool(load_saved_mesh() or _job_seeds()))
 
     @property
     def is_in_process(self) -> bool:
@@ -138,8 +140,8 @@ class MeshConnection:
             return {"seeds": self.seeds}
         if not self.is_temporary:
             return join_settings.settings_for_node(find_any(self.node))
-        saved = join_settings.settings_for_saved_mesh()
-        if saved is None or not saved["seeds"]:
+        saved = join_settings.settings_for_saved_mesh() or {"seeds": _job_seeds()}
+        if not saved["seeds"]:
             raise Unreachable(join_settings.NODE_STOPPED)
         return saved
 
@@ -163,3 +165,9 @@ class MeshConnection:
         if isinstance(self._client, MeshError):
             raise self._client
         return self._client
+
+
+def _job_seeds() -> tuple[str, ...]:
+    from meshnode.jobs.workspace import JOB_VARIABLE
+
+    return tuple(os.environ["MESHNODE_SEEDS"].split(",")) if {JOB_VARIABLE, "MESHNODE_SEEDS"} <= {*os.environ} else ()

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from collections.abc import AsyncIterator, Callable
 from contextlib import closing
 from typing import Any, ClassVar
 
 import msgspec
+from msgspec.structs import replace
 
+from meshnode.detached.messages import ExchangeDecision, PauseAtBudget
 from meshnode.errors import BudgetUsedUp, Unreachable
 from meshnode.jobs.attempt import Attempt
 from meshnode.jobs.log import JobLog
@@ -53,27 +56,6 @@ class AppendOutput(Request[None], array_like=True, frozen=True):
     text: str
 
 
-class PauseAtBudget(Request[None], array_like=True, frozen=True):
-    """Reports that a job's budget has rejected a request that does not pass its gateway."""
-
-    command: ClassVar[str] = "mesh.jobs.budget"
-    reply: ClassVar[Any] = None
-
-    run_id: str
-    reason: str
-
-
-class ExchangeDecision(Request[bytes | None], array_like=True, frozen=True):
-    """Requests the decision of a demo selection that is stored under a key. If there is none, `value` is stored."""
-
-    command: ClassVar[str] = "mesh.jobs.decision"
-    reply: ClassVar[Any] = bytes | None
-
-    run_id: str
-    key: bytes
-    value: bytes | None = None
-
-
 class SharedAttempt:
     """An attempt while its command runs."""
 
@@ -84,6 +66,7 @@ class SharedAttempt:
         self._waits = task_requests.local[self._mark] = TaskRequests(self._note_wait)
         self._deciding = asyncio.Lock()
         self._responses_before: dict[bytes, int] = {}  # by the key of a decision
+        self._submissions: Counter[bytes] = Counter()
         self.is_open = True
 
     def close(self) -> None:
@@ -117,6 +100,9 @@ class SharedAttempt:
 
     async def exchange(self, request: ExchangeDecision) -> bytes | None:
         """See `ExchangeDecision`. The responses behind a stored decision count as replayed."""
+        if request.is_submission:
+            self._submissions[request.key] += 1
+            request = replace(request, key=b"%b %d" % (request.key, self._submissions[request.key]))
         report, job = self._gateway.report, JobReader.in_store(self._attempt.store, request.run_id)
         is_first, so_far = request.key not in self._responses_before, report.replayed + report.requested
         used = so_far - self._responses_before.setdefault(request.key, so_far)
@@ -141,7 +127,7 @@ class SharedAttempt:
 
 
 async def decision_parts(job: JobReader) -> list[Part]:
-    """Return the parts that hold the decisions of a job's demo selections."""
+    """Return the parts that hold a job's decisions; see `ExchangeDecision`."""
     parts: list[Part] = []
     while (data := await job.part(number := DECISIONS + len(parts))) is not None:
         parts.append(Part(number, data))

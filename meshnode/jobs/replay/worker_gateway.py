@@ -25,7 +25,7 @@ from meshnode.jobs.parts import KIND
 from meshnode.jobs.replay.notes import NOTES_VARIABLE
 from meshnode.jobs.replay.redirects import Target
 from meshnode.jobs.replay.server_checks import is_own_server
-from meshnode.jobs.replay.shared_attempt import READ_BYTES, AppendOutput, JoinAttempt, PauseAtBudget, TunnelRequest
+from meshnode.jobs.replay.shared_attempt import READ_BYTES, AppendOutput, JoinAttempt, TunnelRequest
 from meshnode.jobs.startup._meshnode_redirect import CHECK_HEADER, GATEWAY_VARIABLE, TARGET_HEADER
 from meshnode.mesh import Mesh
 from meshnode.models.gateway_address import past_proxies
@@ -192,12 +192,6 @@ class WorkerGateways:
             with suppress(UnknownMethod):
                 return (await self.join(run_id)).relay.ask
         return None
-
-    async def pause_at_budget(self, run_id: str, reason: str) -> None:
-        """Pause a job whose budget has rejected a deployed program's direct request. Ignores other runs."""
-        if (record := self._mesh.state.machine.runs.get(run_id)) is not None and record.spec.kind == KIND:
-            with suppress(MeshError):  # its attempt has ended, or its host has an earlier release
-                await self._mesh.request(record.owner, PauseAtBudget(run_id, reason))
 
     async def close(self) -> None:
         """End all connections."""

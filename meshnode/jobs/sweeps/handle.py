@@ -8,7 +8,6 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from contextlib import suppress
 from functools import partial
-from operator import attrgetter
 from pathlib import Path
 from typing import TypeVar, cast
 
@@ -34,7 +33,6 @@ T = TypeVar("T")
 BATCH = 16  # members that are read or changed concurrently
 BUDGET_KEPT_S = 3600.0
 SUBMISSION_POLL_S = 0.2
-_RUN_ID = attrgetter("run_id")
 _PRECEDENCE: tuple[Status, ...] = ("running", "queued", "paused", "failed", "cancelled", "done")
 
 
@@ -111,7 +109,7 @@ class SweepHandle:
     async def resume(self, *, budget_usd: float | None = None, prices: Prices | None = None) -> None:
         """Continue the paused and failed members. budget_usd: a new total for the sweep, including what is spent."""
         await self._mesh.state.barrier("linearizable")
-        if all(one.status in ("done", "cancelled") for one in self.jobs):
+        if all(one.status in ("done", "cancelled") and not self._has_children(one) for one in self.jobs):
             raise InvalidInput(f"each member of {self.id} is done or cancelled; submit it again with --reuse {self.id}")
         if budget_usd is not None:
             if self._mesh.state.machine.ledger.rules(account_of_run(self.id)) is None:
@@ -122,8 +120,8 @@ class SweepHandle:
     async def delete(self) -> None:
         """Delete all members. Raises InvalidInput if one is queued or running."""
         await self._mesh.state.barrier("linearizable")
-        if await self._is_submitting() or any(one.status in ACTIVE for one in self.jobs):
-            raise InvalidInput(f"{self.id} has members that are queued or running; cancel it first")
+        if await self._is_submitting() or any(one.status in ACTIVE or self._has_children(one) for one in self.jobs):
+            raise InvalidInput(f"{self.id} has work that is queued or running; cancel it first")
         if missing := self._missing():  # the first of them may be half uploaded
             total = self._records()[0].spec.total
             await self._detached.submitter.discard(member_id(self.id, total - missing + 1, total))
@@ -131,11 +129,13 @@ class SweepHandle:
 
     def _records(self) -> list[RunRecord]:
         """Return the members' records, including the deleted ones, in order."""
-        prefix = f"{self.id}."
-        return sorted((one for one in self._mesh.state.machine.runs if one.run_id.startswith(prefix)), key=_RUN_ID)
+        return self._mesh.state.machine.runs.with_members(self.id)
 
     def _job(self, record: RunRecord) -> JobHandle:
         return cast("JobHandle", self._detached.handle_of(record))
+
+    def _has_children(self, job: JobHandle) -> bool:
+        return bool(self._mesh.state.machine.runs.unfinished_children(job.id))
 
     def _missing(self) -> int:
         """Return how many members have not been submitted. They are submitted in order."""
@@ -187,7 +187,7 @@ class SweepHandle:
                 if job.status in statuses:  # otherwise it has changed meanwhile
                     raise
 
-        await _for_each([one for one in jobs if one.status in statuses], control)
+        await _for_each([one for one in jobs if one.status in statuses or self._has_children(one)], control)
 
     async def _read(self, record: RunRecord) -> MemberReport | MeshError:
         """Read one member from any of its copies."""
@@ -240,8 +240,9 @@ async def remove_ended_budgets(mesh: Mesh) -> None:
             names = (account.removeprefix(account_of_run("")) for account, _ in mesh.state.machine.ledger)
             if sweeps := set(filter(SWEEP_ID.fullmatch, names)):
                 await mesh.state.barrier("linearizable")
-            records = list(mesh.state.machine.runs)
-            sweeps -= {sweep_of(one.run_id) for one in records if one.status in (*UNFINISHED, "failed")}
+            records = list(runs := mesh.state.machine.runs)
+            open_runs = (one.run_id for one in records if one.status in (*UNFINISHED, "failed"))
+            sweeps.difference_update(*map(runs.charged_with, open_runs))
             sizes = Counter(sweep_of(one.run_id) for one in records)
             before, ended = ended, {(sweep, sizes[sweep]) for sweep in sweeps}
             for sweep, _ in before & ended:

@@ -11,7 +11,6 @@ from typing import Any, ClassVar
 import msgspec
 
 from channels.spec import INFERENCE
-from consensus.machines.runs import sweep_of
 from meshnode.errors import Closed, InvalidInput, MeshError, RemoteError, Unreachable
 from meshnode.mesh import Member, Mesh, Request
 from meshnode.models.endpoints.billable import mark_sent
@@ -135,7 +134,7 @@ class RemoteEndpoint:
             raise RemoteError(f"this node's release lacks /v1/{path}; upgrade it", code="bad_answer")
         if call.form == "ollama" and not self.advertised.is_self_hosted:
             raise InvalidInput("Ollama's API reaches only self-hosted models, on nodes of this release or a later one")
-        if call.origin.inner_run or sweep_of(call.origin.run):
+        if call.origin.inner_run or (call.origin.run and self._mesh.state.machine.runs.charged_with(call.origin.run)):
             self._member = self._member or next((m for m in self._mesh.members() if m.node_id == self.node_id), None)
             if self._member is not None and (run := ignored_budget(self._mesh, self._member, call.origin)):
                 raise Unreachable(f"this node's release cannot enforce the budget of run {run}; upgrade it")

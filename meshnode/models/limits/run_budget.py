@@ -7,7 +7,7 @@ An attached run has no record, so its tasks and requests say that it has a budge
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
 
 import structlog
@@ -17,8 +17,8 @@ from consensus.machines.ledger import NANO, NONE, Limit, Rules
 from consensus.machines.runs import UNFINISHED, sweep_of
 from meshnode.errors import InvalidInput, MeshError
 from meshnode.mesh import Member, Mesh
-from meshnode.models.limits import spend_records
 from meshnode.models.limits.set_limit import commit_limit
+from meshnode.models.limits.spend_records import GetSpend, SpendTotal
 from meshnode.models.limits.spend_replication import mesh_spend, replica_candidates
 from meshnode.models.request_types import Call, Origin, with_changes
 from meshnode.programs.tasks.run_context import split_payer
@@ -27,7 +27,7 @@ log = structlog.get_logger("meshnode.models")
 
 REQUEST_S = 2.0
 SWEEP_LEVEL = 1  # the protocol level from which a node enforces a sweep's budget
-NESTED_LEVEL = 2  # the one from which it runs the tasks of a run that has its own budget inside a job
+NESTED_LEVEL = 2  # the one from which it enforces a job's budget together with that of a run which the job started
 MAX_REMEMBERED = 4096
 _WITHOUT_INNER_RUNS = ("0.1.", "0.2.", "0.3.")
 
@@ -60,11 +60,30 @@ def has_ended(mesh: Mesh, origin: Origin) -> bool:
     return origin.has_budget and machine.ledger.rules(account_of_run(origin.run)) is None
 
 
+def with_jobs_above(mesh: Mesh, accounts: Sequence[str]) -> Sequence[str]:
+    """Return a request's accounts, and those of the jobs that pay for its run."""
+    if not (runs := mesh.state.machine.runs).payers:
+        return accounts
+    names = (one.removeprefix(account_of_run("")) for one in accounts)
+    above = (account_of_run(run) for name in names if name in runs.payers for run in runs.charged_with(name))
+    return list(dict.fromkeys([*accounts, *above]))
+
+
+def jobs_stopped_by(mesh: Mesh, run_id: str, account: str) -> tuple[str, ...]:
+    """Return the jobs above a run that cannot continue either, once this account's budget has rejected the run."""
+    chain = (run_id, *mesh.state.machine.runs.payers.get(run_id, ()))
+    owners = (at for at, run in enumerate(chain) if account in (account_of_run(run), account_of_run(sweep_of(run))))
+    return chain[1 : next(owners, len(chain)) + 1]
+
+
 def ignored_budget(mesh: Mesh, member: Member, origin: Origin) -> str:
     """Return a run whose budget applies to a request, and which the member's release would ignore; else ""."""
     sweep = sweep_of(origin.run) if member.protocol_level < SWEEP_LEVEL else ""
     inner_run = origin.inner_run if member.release.startswith(_WITHOUT_INNER_RUNS) else ""
-    return next((run for run in (sweep, inner_run) if run and mesh.state.machine.ledger.rules(account_of_run(run))), "")
+    machine = mesh.state.machine
+    is_unknown_child = member.protocol_level < NESTED_LEVEL and origin.run in machine.runs.payers
+    ignored = (sweep, inner_run, *(machine.runs.charged_with(origin.run) if is_unknown_child else ()))
+    return next((run for run in ignored if run and machine.ledger.rules(account_of_run(run))), "")
 
 
 def account_of_run(run_id: str) -> str:
@@ -110,5 +129,18 @@ async def commit_budget(mesh: Mesh, run_id: str, budget_usd: float, earlier_usd:
 async def charged_usd(mesh: Mesh, run_id: str) -> float:
     """Return a run's recorded spending, unconfirmed reservations included. Raises StorageError."""
     nodes = {mesh.me.node_id, *(member.node_id for member in replica_candidates(mesh))}
-    sums = await mesh_spend(mesh, nodes, spend_records.GetSpend("run", only=run_id), REQUEST_S)
+    sums = await with_children(mesh, GetSpend("run", only=run_id), lambda one: mesh_spend(mesh, nodes, one, REQUEST_S))
     return sum(one.money for one in sums) / NANO
+
+
+async def with_children(
+    mesh: Mesh, query: GetSpend, ask: Callable[[GetSpend], Awaitable[list[SpendTotal]]]
+) -> list[SpendTotal]:
+    """Return the totals of a query by run, where that of a job includes the runs that it pays for."""
+    payers = mesh.state.machine.runs.payers
+    totals = {one.name: one for one in await ask(query)}
+    if children := frozenset(child for child, jobs in payers.items() if any(map(query.selects, jobs))):
+        for one in await ask(GetSpend("run", among=children)):
+            for job in filter(query.selects, payers.get(one.name, ())):
+                totals[job] = totals.get(job, SpendTotal(job)).plus(one)
+    return list(totals.values())

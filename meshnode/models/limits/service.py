@@ -33,7 +33,7 @@ from meshnode.models.limits.budget_calendar import BudgetCalendar, GetTime, peri
 from meshnode.models.limits.budget_refusals import BudgetRefusals
 from meshnode.models.limits.caller_queues import CallerQueues
 from meshnode.models.limits.leases import Charge
-from meshnode.models.limits.run_budget import account_of_run, has_ended
+from meshnode.models.limits.run_budget import account_of_run, has_ended, jobs_stopped_by, with_jobs_above
 from meshnode.models.limits.set_limit import commit_limit
 from meshnode.models.limits.shares import Shares
 from meshnode.models.limits.spend_checkpoint import SpendCheckpoint
@@ -195,7 +195,7 @@ class LimitService:
         if (user := next((one for one in accounts if one.startswith(USER)), None)) is not None:
             of_user = await accounts_of_user(self._mesh.state, user, is_paid=is_paid)
             accounts = [*(one for one in accounts if one != user), *of_user]
-        ledger = self.ledger
+        ledger, accounts = self.ledger, with_jobs_above(self._mesh, accounts)
         found = [(account, rules) for account in accounts if (rules := ledger.rules(account)) is not None]
         if not self._calendar.are_known and any(rules.money and rules.per != "ever" for _, rules in found):
             await self.sync_clock()
@@ -214,6 +214,11 @@ class LimitService:
         if origin.inner_run:
             await self.catch_up(origin.inner_run)
             self._checkpoint.exclude(account_of_run(origin.inner_run))
+        runs = self._mesh.state.machine.runs
+        if not self.is_open and runs.get(origin.run) is None:
+            await self.catch_up(origin.run)  # a job may just have submitted it
+        if origin.run in runs.payers:
+            self._checkpoint.link(origin.run, runs.charged_with(origin.run))
         if has_ended(self._mesh, origin):
             try:
                 await self._mesh.state.barrier("linearizable", NO_LEADER_S)  # it may just have started or resumed
@@ -225,7 +230,7 @@ class LimitService:
 
     def may_limit(self, accounts: Sequence[str]) -> bool:
         """Return whether this node knows of a limit, committed or not, that may apply to these accounts."""
-        ledger = self.ledger
+        ledger, accounts = self.ledger, with_jobs_above(self._mesh, accounts)
         has_default = ledger.rules(DEFAULT) is not None and any(one.startswith(USER) for one in accounts)
         return has_default or bool(self._uncommitted(accounts)) or any(map(ledger.spellings, accounts))
 
@@ -528,7 +533,8 @@ class LimitService:
     def _used_up(self, account: str, charge: Charge, detail: str = "") -> BudgetUsedUp:
         rules = self.ledger.rules(account) or Rules()
         scope, _, name = account.removesuffix(COPY_SUFFIX).partition(" ")
-        self._refusals.add(charge.run, account, charge.money)
+        for run_id in (charge.run, *jobs_stopped_by(self._mesh, charge.run, account)):
+            self._refusals.add(run_id, account, charge.money)
         budget, remedy = format_limit(rules, "money"), "raise it"
         message = f"the budget of {name_of(account)} is used up ({budget})"
         if detail:

@@ -10,12 +10,12 @@ from __future__ import annotations
 
 import sqlite3
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 
 import structlog
 
 from consensus.machines.ledger import MAX_ACCOUNTS
-from consensus.machines.runs import SWEEP_ID
+from consensus.machines.runs import SWEEP_ID, sweep_of
 from meshnode.core.host.system_info import boot_id
 from meshnode.models.limits.spend_database import SCOPES, SpendDatabase
 from meshnode.models.limits.user_accounts import COPY_SUFFIX
@@ -31,6 +31,7 @@ class SpendCheckpoint:
         self._write_spent = write
         self._begun: set[tuple[str, int]] = set()  # budgets whose baseline spend is recorded
         self._excluded: set[str] = set()
+        self._linked: set[str] = set()
 
     def before(self) -> tuple[int, dict[tuple[str, int], int]] | None:
         """Return the previous process's epoch and spend bounds by account and period, or None if unreliable."""
@@ -62,6 +63,15 @@ class SpendCheckpoint:
             self._excluded.clear()  # each request of a run that is still active adds it again
         self._excluded.add(account)
 
+    def link(self, run_id: str, payers: Sequence[str]) -> None:
+        """Record that a run's spending is part of that of other runs, so that it is not reported for them again."""
+        if self._database.is_persistent and run_id not in self._linked:
+            if len(self._linked) >= MAX_ACCOUNTS:
+                self._linked.clear()
+            pairs = [(run, payer) for run in (run_id, sweep_of(run_id)) for payer in payers if run not in ("", payer)]
+            if self._write(*(("INSERT OR IGNORE INTO paid_by VALUES (?, ?)", *pair) for pair in pairs)):
+                self._linked.add(run_id)
+
     def keep(self, account: str, period: int, money: int) -> bool:
         """Record the upper bound for an account and period. Return False if the write fails."""
         if not self._database.is_persistent:
@@ -70,8 +80,8 @@ class SpendCheckpoint:
             self._write_spent()
             self._begun.add((account, period))
             scope, name = _scope_and_name(account)
-            begin = f"INSERT OR IGNORE INTO noted SELECT ?, ?, ({_total_spend_sql(scope, name)})"
-            self._write((begin, account, period, name, name))
+            begin = f"INSERT OR IGNORE INTO noted SELECT ?2, ?3, ({_total_spend_sql(scope, name)})"
+            self._write((begin, name, account, period))
         return self._write(("INSERT OR REPLACE INTO held VALUES (?, ?, ?)", account, period, money))
 
     def drop(self, account: str) -> None:
@@ -98,11 +108,13 @@ def _scope_and_name(account: str) -> tuple[str, str]:
 
 
 def _total_spend_sql(scope: str, name: str) -> str:
-    """Return SQL for the total recorded spend of one name, which must be bound twice."""
+    """Return SQL for the total recorded spend of one name, which is its first parameter."""
     assert scope in SCOPES, "an account name must begin with its scope"
-    same = "lower(user) = lower(?)" if scope == "user" else f"{scope} = ?"
+    same = "lower(user) = lower(?1)" if scope == "user" else f"{scope} = ?1"
     if scope == "run" and SWEEP_ID.fullmatch(name):
-        same = f"substr(run, 1, {len(name)}) = ?"  # also its members
+        same = f"substr(run, 1, {len(name)}) = ?1"  # also its members
+    if scope == "run":
+        same += " OR run IN (SELECT run FROM paid_by WHERE payer = ?1)"
     parts = (f"(SELECT coalesce(sum(money), 0) FROM {table} WHERE {same})" for table in ("spent", "cut_off"))  # noqa: S608
     return f"SELECT {' + '.join(parts)}"
 
@@ -111,9 +123,10 @@ def _record_interrupted(database: sqlite3.Connection, held: Mapping[tuple[str, i
     """Record the amount that budgets were charged for interrupted requests.
 
     A request is charged to all its accounts, so only one scope is used, to avoid double counting. A sweep comes after
-    its members, whose amounts are part of its total.
+    its members and a job after its children, whose amounts are part of its total.
     """
-    newest = dict(reversed(dict(sorted(held)).items()))
+    depths = dict(database.execute("SELECT 'run ' || run, count(*) FROM paid_by GROUP BY run"))
+    newest = dict(reversed(dict(sorted(held, key=lambda one: (depths.get(one[0], 0), one))).items()))
     for scope in SCOPES:
         found = {account: period for account, period in newest.items() if account.startswith(f"{scope} ")}
         for account, period in found.items():
@@ -121,7 +134,7 @@ def _record_interrupted(database: sqlite3.Connection, held: Mapping[tuple[str, i
             before = database.execute("SELECT money FROM noted WHERE (account, period) = (?, ?)", (account, period))
             if (begun := before.fetchone()) is None:
                 continue  # excluded, or written by an earlier release
-            (noted,) = database.execute(_total_spend_sql(scope, name), (name, name)).fetchone()
+            (noted,) = database.execute(_total_spend_sql(scope, name), (name,)).fetchone()
             if (money := held[account, period] - (noted - begun[0])) > 0:
                 columns = [name if column == scope else "" for column in ("model", "program", "run", "node", "user")]
                 database.execute(

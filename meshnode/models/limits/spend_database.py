@@ -46,6 +46,7 @@ CREATE TABLE IF NOT EXISTS noted (
     account TEXT, period INTEGER, money INTEGER, PRIMARY KEY (account, period)) WITHOUT ROWID;
 CREATE TABLE IF NOT EXISTS cut_off (
     hour INTEGER, model TEXT, program TEXT, run TEXT, node TEXT, user TEXT, money INTEGER);
+CREATE TABLE IF NOT EXISTS paid_by (run TEXT, payer TEXT, PRIMARY KEY (run, payer)) WITHOUT ROWID;
 CREATE TABLE IF NOT EXISTS life (boot TEXT, life INTEGER);
 CREATE TABLE IF NOT EXISTS source (id TEXT);
 CREATE TABLE IF NOT EXISTS copies {_REPLICATED};

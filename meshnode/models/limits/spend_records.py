@@ -22,7 +22,7 @@ from meshnode.models.limits.spend_database import KEY, SpendDatabase, month_hour
 from meshnode.models.request_types import Origin, Usage
 
 WRITE_S = 0.1  # flush interval, and so the most that a crash can lose
-MAX_ROWS = 1000
+MAX_ROWS = 1024  # enough for the members of the largest sweep, and for its own row
 
 By: TypeAlias = Literal["model", "program", "run", "node", "user"]
 
@@ -47,15 +47,19 @@ def comparable(by: By, name: str) -> str:
     return name.translate(_LOWER) if by == "user" else name
 
 
-def query_parameters(by: By, since: float, only: str, prefix: str) -> dict[str, object]:
+def query_parameters(query: GetSpend) -> dict[str, object]:
     """Return the SQL parameters of a spend query. A rolled-up month counts whole if `since` falls into it."""
-    hour = int(since // 3600)
-    return {"hour": hour, "month": month_hours(hour)[0], "only": comparable(by, only), "prefix": prefix}
+    hour, only = int(query.since // 3600), comparable(query.by, query.only)
+    among = msgspec.json.encode(query.among).decode()
+    return {"hour": hour, "month": month_hours(hour)[0], "only": only, "prefix": query.prefix, "among": among}
 
 
 def name_filter(by: By) -> str:
     """Return the SQL for `GetSpend.selects`."""
-    return f":only IN ('', {'lower(user)' if by == 'user' else by}) AND substr({by}, 1, length(:prefix)) = :prefix"
+    return (
+        f":only IN ('', {'lower(user)' if by == 'user' else by}) AND substr({by}, 1, length(:prefix)) = :prefix"  # noqa: S608
+        f" AND (:among = '[]' OR {by} IN (SELECT value FROM json_each(:among)))"
+    )
 
 
 class SpendTotal(msgspec.Struct, array_like=True, frozen=True):
@@ -91,7 +95,7 @@ class SpendTotal(msgspec.Struct, array_like=True, frozen=True):
 
 
 class GetSpend(Request[list[SpendTotal]], array_like=True, frozen=True):
-    """Request for a node's spending since a Unix time, highest cost first. only, prefix: filter the names."""
+    """Request for a node's spending since a Unix time, highest cost first. The other fields filter the names."""
 
     command: ClassVar[str] = "mesh.models.spent"
     channel: ClassVar[ChannelName] = "coordination"
@@ -101,9 +105,12 @@ class GetSpend(Request[list[SpendTotal]], array_like=True, frozen=True):
     since: float = 0.0
     only: str = ""
     prefix: str = ""
+    among: frozenset[str] = frozenset()
 
     def selects(self, name: str) -> bool:
         """Return whether a name passes the filters."""
+        if self.among and name not in self.among:
+            return False
         return comparable(self.by, self.only) in ("", comparable(self.by, name)) and name.startswith(self.prefix)
 
 
@@ -129,30 +136,33 @@ class SpendRecords:
         if self._writing is None:
             self._writing = asyncio.get_running_loop().call_later(WRITE_S, self.write)
 
-    def sums(self, by: By, since: float, only: str = "", prefix: str = "") -> list[SpendTotal]:
-        """The sums by this column, highest cost first, including unwritten calls. only, prefix: see `GetSpend`.
+    def sums(
+        self, by: By, since: float, only: str = "", prefix: str = "", among: frozenset[str] = frozenset()
+    ) -> list[SpendTotal]:
+        """The sums by this column, highest cost first, including unwritten calls. For the filters, see `GetSpend`.
 
         Raises StorageError if the database cannot be read.
         """
         self.write()
+        query = GetSpend(by, since, only, prefix, among)
         try:
-            sums = {one.name: one for one in self._stored_sums(by, since, only, prefix)}
+            sums = {one.name: one for one in self._stored_sums(query)}
         except sqlite3.Error as error:
             raise StorageError(f"cannot read model spend ({error}); {failed_writes.ADVICE}") from None
         for key, row in self._pending.items():
             name = str(key[_KEY.index(by)])
-            if int(key[0]) >= since // 3600 and GetSpend(by, since, only, prefix).selects(name):
+            if int(key[0]) >= since // 3600 and query.selects(name):
                 sums[name] = sums.get(name, SpendTotal(name)).plus(SpendTotal(name, *row))
         return sorted(sums.values(), key=lambda one: (-one.money, -one.calls))[:MAX_ROWS]
 
-    def _stored_sums(self, by: By, since: float, only: str, prefix: str) -> list[SpendTotal]:
+    def _stored_sums(self, query: GetSpend) -> list[SpendTotal]:
         if self.database.is_empty:
             return []
         rows = self.database.connection().execute(
-            f"SELECT {by}, {SUMS} FROM (SELECT * FROM {ALL_ROWS} WHERE hour >= :hour"  # noqa: S608 - one of By
+            f"SELECT {query.by}, {SUMS} FROM (SELECT * FROM {ALL_ROWS} WHERE hour >= :hour"  # noqa: S608 - one of By
             f" UNION ALL SELECT {COLUMNS} FROM rolled_up WHERE source = (SELECT id FROM source) AND hour >= :month)"
-            f" WHERE {name_filter(by)} GROUP BY 1 ORDER BY 5 DESC, 2 DESC LIMIT {MAX_ROWS}",
-            query_parameters(by, since, only, prefix),
+            f" WHERE {name_filter(query.by)} GROUP BY 1 ORDER BY 5 DESC, 2 DESC LIMIT {MAX_ROWS}",
+            query_parameters(query),
         )
         return [SpendTotal(*row) for row in rows]
 

@@ -257,7 +257,7 @@ class SpendReplication:
         return _added_up(query, chain.from_iterable(self._totals(query, by_source=False).values()))
 
     def _totals(self, query: GetSpend, *, by_source: bool = True) -> dict[str, list[SpendTotal]]:
-        own = self._spending.sums(query.by, query.since, query.only, query.prefix)
+        own = self._spending.sums(query.by, query.since, query.only, query.prefix, query.among)
         if self._database.is_empty:
             return {self._new_source: own}
         found: dict[str, list[SpendTotal]] = {}
@@ -270,7 +270,7 @@ class SpendReplication:
                 f" UNION ALL SELECT source, {COLUMNS} FROM rolled_up WHERE hour >= :month)"
                 f" WHERE source != :source AND {name_filter(query.by)}"
                 f" GROUP BY 1, 2 ORDER BY 6 DESC LIMIT {10 * MAX_ROWS}",
-                {"source": source, **query_parameters(query.by, query.since, query.only, query.prefix)},
+                {"source": source, **query_parameters(query)},
             ):
                 found.setdefault(str(other), []).append(SpendTotal(*row))
         except sqlite3.Error as error:

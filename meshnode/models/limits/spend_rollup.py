@@ -74,8 +74,9 @@ def _roll_up_own(database: sqlite3.Connection, source: str, hour: int) -> None:
         accounts = (f"{scope} {name}" for scope, name in zip(_CALLER.split(", "), row, strict=False))
         database.execute(
             "UPDATE noted SET money = money - ? WHERE account IN (?, ?, ?, ?, ?, ?) "
-            "OR lower(account) IN (lower(?), lower(?))",
-            (sums[3], *accounts, f"run {sweep_of(row[2])}", USER + row[4], USER + row[4] + COPY_SUFFIX),
+            "OR lower(account) IN (lower(?), lower(?)) "
+            "OR account IN (SELECT 'run ' || payer FROM paid_by WHERE run = ?)",
+            (sums[3], *accounts, f"run {sweep_of(row[2])}", USER + row[4], USER + row[4] + COPY_SUFFIX, row[2]),
         )
     for table in ("spent", "cut_off"):
         database.execute(f"DELETE FROM {table} WHERE {_IN_MONTH}", month)  # noqa: S608

@@ -22,6 +22,7 @@ VARIABLES = {
     "demos.diversity": ("diversity", "weight of a demo's difference from those already selected"),
     "demos.cost": ("cost", "weight of the penalty for a demo's tokens"),
 }
+DEFAULTS = {name: getattr(_DEFAULT, field) for name, (field, _) in VARIABLES.items()}
 
 
 async def read(state: State, writer: str, timeout_s: float) -> Weights:

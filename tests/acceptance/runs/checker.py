@@ -106,6 +106,8 @@ def _report(world, node):
         if run.id and members and run.workload.kind == "sweep" and node == cluster.names[0]:
             table = cluster.get(node, run.route)  # which must agree with the other nodes' reports
             spend[run.id] = 100 * table["spent_usd"], 100 * table["unconfirmed_usd"]
+        elif members and run.workload.has_children:
+            spend[run.id] = 100 * (members[0]["spent_usd"] or 0), 100 * (members[0]["unconfirmed_usd"] or 0)
     return Report(
         statuses=statuses,
         outcomes={one["run"]: _outcome(world, node, one) for one in finished},

@@ -41,7 +41,12 @@ class Workload:
     code: str = "deployed"
 
     def __str__(self):
-        return self.kind if self.work in (self.kind, "requests") else f"{self.kind}-{self.work}-{self.code}"
+        is_plain = self.work in (self.kind, "requests") and not self.has_children
+        return self.kind if is_plain else f"{self.kind}-{self.work}-{self.code}"
+
+    @property
+    def has_children(self):
+        return self.code in ("detached", "job", "sweep")
 
     @property
     def is_script(self):
@@ -54,7 +59,10 @@ def workloads_of(kinds):
     return [
         Workload("job", "requests"),
         Workload("sweep", "requests"),
+        Workload("job", "requests", "job"),
+        Workload("job", "requests", "sweep"),
         Workload("job", "evaluation", "shipped"),
+        Workload("job", "evaluation", "detached"),
         *(Workload(kind, work) for work in script.OPTIONS for kind in (work, "job")),
         *(Workload(kind, kind) for kind in further),
     ]
@@ -228,7 +236,8 @@ def outcome_alone(work, *arguments):
 
 def _script_submission(run):
     workload, files = run.workload, {name: (PROJECT / name).read_bytes() for name in ("app.py", "script.py")}
-    last = "{topic}" if workload.kind == "sweep" else "0" if workload.work == "requests" else workload.code
+    is_plain = workload.work == "requests" and not workload.has_children
+    last = "{topic}" if workload.kind == "sweep" else "0" if is_plain else workload.code
     manifest = [[name, len(content), _base64(hashlib.sha256(content).digest())] for name, content in files.items()]
     options = {
         "command": ["script.py", workload.work, run.payer, last],

@@ -11,6 +11,7 @@ from consensus.machines.values import Refusal
 
 A, B = Copy("store-a", "a"), Copy("store-b", "b")
 SPEC = RunSpec("evaluation", "qa", "exact", 10)
+MEMBER = "sweep-0123456789.1"
 
 
 def claimed(records: RunRecords) -> RunRecords:
@@ -66,3 +67,34 @@ def test_snapshots_carry_records_from_format_4() -> None:
     assert list(restored.runs) == list(machine.runs)
     restored.restore(machine.snapshot(reads=3))
     assert not list(restored.runs)
+
+
+def family() -> Machine:
+    """Return a machine in which the job "top" has submitted a sweep, whose member has submitted the run "leaf"."""
+    machine = Machine()
+    machine.apply(1, formats.encode_raise_format(6))
+    for run_id, parent in (("top", ""), (MEMBER, "top"), ("leaf", MEMBER)):
+        machine.runs.apply(
+            runs.CreateChildRun(run_id, SPEC, (A,), None, parent) if parent else CreateRun(run_id, SPEC, (A,))
+        )
+        machine.runs.apply(ClaimRun(run_id, 0, A))
+    return machine
+
+
+def test_a_job_controls_all_runs_below_it_also_once_it_is_done() -> None:
+    machine = family()
+    machine.runs.apply(ReportRun("top", 1, "done"))
+    assert isinstance(machine.runs.apply(ControlRun("top", "delete")), Refusal)
+    assert isinstance(machine.runs.apply(runs.CreateChildRun("late", SPEC, (A,), None, "top")), Refusal)
+    for action, status in (("pause", "paused"), ("resume", "queued"), ("cancel", "cancelled")):
+        machine._apply_to_runs(ControlRun("top", action))
+        assert [one.status for one in machine.runs] == ["done", status, status]
+    assert machine.runs.apply(ControlRun("top", "delete")).status == "deleted"
+
+
+def test_snapshots_carry_payers_from_format_6() -> None:
+    restored = Machine()
+    restored.restore(family().snapshot())
+    assert restored.runs.charged_with("leaf") == [MEMBER, runs.sweep_of(MEMBER), "top"]
+    restored.restore(family().snapshot(reads=5))
+    assert restored.runs.charged_with("leaf") == []

@@ -40,11 +40,6 @@ async def inner_budget(node):
     except meshnode.BudgetUsedUp as error:
         return bool(error.run_id)
 
-async def detach(node):
-    sweep = node.jobs.sweep(["job.py", "{k}"], each={"k": [1]})
-    starts = node.detached.evaluate("p", rows("detached", 2)), node.jobs.submit("job.py"), sweep
-    return [type(error).__name__ for error in await asyncio.gather(*starts, return_exceptions=True)]
-
 WORK = {
     "evaluate": lambda node: node.evaluate("p", rows("evaluate", 2)),
     "race": lambda node: node.race("p", rows("race", 2), {name: {"state": {"v": name}} for name in "ab"}),
@@ -53,14 +48,13 @@ WORK = {
     "pipeline": lambda node: node.run_pipeline(Pipeline("one").step("only", "p"), {"question": "pipeline"}),
     "call": lambda node: node.programs.call("p", {"question": "call"}),
     "inner": inner_budget,
-    "detach": detach,
 }
 
 async def main():
     async with meshnode.Node(meshnode.Config(port=0, role="client", http=False), app=globals().get("app")) as node:
         for name in sys.argv[1:]:
             result = await WORK[name](node)
-            print("RESULT", json.dumps(result if name in ("inner", "detach") else name), flush=True)
+            print("RESULT", json.dumps(result if name == "inner" else name), flush=True)
 
 if __name__ == "__main__":
     asyncio.run(main())
@@ -85,8 +79,8 @@ async def test_each_kind_of_work_stops_at_the_jobs_budget_and_replays(lab, is_de
         with pytest.raises(BudgetUsedUp):
             await again.wait(40)
         assert ((await log_of(again)).count("RESULT"), len(server.asked)) == (len(KINDS), paid)
-        result, log, seen = await finish(await lab.submit(node, script, "inner", "detach", budget_usd=50))
-        assert seen == [True, ["InvalidInput"] * 3], log
+        result, log, seen = await finish(await lab.submit(node, script, "inner", budget_usd=50))
+        assert seen == [True], log
         assert 0 < (len(server.asked) - paid) * USD <= 0.1
 
 

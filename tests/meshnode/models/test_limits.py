@@ -384,6 +384,22 @@ async def test_interrupted_requests_are_reported_as_spent(tmp_path: Path) -> Non
             spending.write()
 
 
+@pytest.mark.parametrize("child", ["a-run", "z-run", "sweep-0123456789.1"])
+async def test_a_childs_spending_is_not_reported_again_for_its_job(tmp_path: Path, child: str) -> None:
+    spending = SpendRecords(tmp_path)
+    checkpoint = SpendCheckpoint(spending.database, spending.write)
+    checkpoint.begin(1)
+    checkpoint.link(child, ["job"])
+    for run_id in ("job", child.partition(".")[0]):
+        assert checkpoint.keep(f"run {run_id}", 0, 100)
+    spending.record("gpt", Origin(run=child), Usage(9), 30)
+    spending.write()
+    restarted = SpendRecords(tmp_path)
+    assert SpendCheckpoint(restarted.database, restarted.write).before()
+    totals = restarted.sums("run", 0)
+    assert (sum(one.money for one in totals), sum(one.cut_off for one in totals)) == (100, 70)
+
+
 async def test_evaluation_stops_at_its_budget_and_resumes_with_a_new_one(tmp_path: Path) -> None:
     async with Stub(chat_handler("hel", "lo")) as stub:
         # Each row makes two requests of 11 tokens at 0.1 cents each; a request reserves 4096.

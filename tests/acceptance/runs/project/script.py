@@ -1,4 +1,6 @@
-"""A user's script: `script.py WORK PAYER [TOPIC]` does some work, and writes its outcome to result.json.
+"""A user's script: `script.py WORK PAYER HOW` does some work, and writes its outcome to result.json.
+
+HOW is the topic of plain requests, the kind of child that sends them, or the way to run other work.
 
 Each prompt begins with PAYER, by which the vendor attributes its bill. No outcome depends on it.
 """
@@ -43,14 +45,36 @@ def run_on_mesh(work, payer, code="deployed"):
     import meshnode
 
     with meshnode.connect(app=app if code == "shipped" else None) as mesh:
-        start = {"optimization": mesh.optimize, "selection": mesh.demos.select}.get(work, mesh.evaluate)
-        result = start("qa", examples(payer), **OPTIONS[work])
+        if code == "detached":
+            start = {"optimization": mesh.detached.optimize, "selection": mesh.detached.select_demos}
+            result = start.get(work, mesh.detached.evaluate)("qa", examples(payer), **OPTIONS[work]).wait()
+        else:
+            start = {"optimization": mesh.optimize, "selection": mesh.demos.select}
+            result = start.get(work, mesh.evaluate)("qa", examples(payer), **OPTIONS[work])
     if hasattr(result, "results"):
         return {"score": result.score, "answers": [row.error or row.prediction["answer"] for row in result.results]}
     return {"score": result.score}
 
 
+def send_from_child(kind, payer):
+    """Return the outcome of `send_requests` in a job, or in a sweep of one."""
+    import meshnode
+
+    with meshnode.connect() as mesh:
+        if kind == "job":
+            job = mesh.jobs.submit(["script.py", "requests", payer, "0"])
+        else:
+            sweep = mesh.jobs.sweep(["script.py", "requests", payer, "{topic}"], each={"topic": [0]})
+            job = mesh.jobs.get(sweep.wait().members[0].run)
+        job.wait()
+        return json.loads(job.download(os.environ["TMPDIR"])["result.json"].read_text())
+
+
+def main(work, payer, how="0"):
+    if work != "requests":
+        return run_on_mesh(work, payer, how)
+    return send_requests(payer, how) if how.isdecimal() else send_from_child(how, payer)
+
+
 if __name__ == "__main__":
-    work, *arguments = sys.argv[1:]
-    outcome = send_requests(*arguments) if work == "requests" else run_on_mesh(work, *arguments)
-    Path("result.json").write_text(json.dumps(outcome))
+    Path("result.json").write_text(json.dumps(main(*sys.argv[1:])))

@@ -3,9 +3,10 @@
 import pytest
 
 from consensus.machines.runs import ClaimRun, ControlRun, Copy, CreateRun, ReportRun, RunSpec
-from meshnode.errors import BudgetUsedUp, UnknownMethod, Unreachable
+from meshnode.detached.children import find_parent
+from meshnode.errors import BudgetUsedUp, InvalidInput, UnknownMethod, Unreachable
 from meshnode.evaluation.scheduler.messages import RunTask
-from meshnode.models.limits.run_budget import commit_budget, within_budget
+from meshnode.models.limits.run_budget import commit_budget, ignored_budget, within_budget
 from meshnode.models.node_services import DirectRequest
 from meshnode.models.request_types import Call, Origin
 from meshnode.node import listeners
@@ -82,7 +83,14 @@ async def test_a_host_that_would_ignore_the_budget_gets_no_request_and_no_task(n
         for _ in range(6):
             await node.models.ask(call(f"{SWEEP}.1"))
         assert (len(old_stub.asked), len(new_stub.asked)) == (0, 6)
-        payer = Payer(node.node_id)
+        payer = Payer(node.node_id, node.mesh)
+        monkeypatch.setitem(node.mesh.state.machine.runs.payers, "child", ("job",))
+        await commit_budget(node.mesh, "job", 1.0, 0.0)
+        assert ignored_budget(node.mesh, old.mesh.me, call("child").origin) == "job"
+        with pytest.raises(UnknownMethod, match="cannot charge a run to the job above it"):
+            payer.charge(RunTask("qa", b"", run_id="child"), old.mesh.me)
+        with pytest.raises(InvalidInput, match="cannot cover a detached run"):
+            await find_parent(node.mesh, "job")
         payer.job = f"{SWEEP}.1"
         with pytest.raises(UnknownMethod, match="cannot enforce the budget of a sweep"):
             payer.charge(RunTask("qa", b""), old.mesh.me)

@@ -1,0 +1,109 @@
+"""The detached runs, jobs and sweeps that a job submits: it pays for them, controls them, and does not repeat them."""
+
+import asyncio
+import re
+
+import pytest
+
+from meshnode.errors import BudgetUsedUp, InvalidInput
+from meshnode.shipping.bundle import file_of
+from meshnode.workers.deploy.sender import push
+from tests.meshnode.jobs.test_jobs import lab as lab
+from tests.meshnode.jobs.test_jobs import log_of
+from tests.meshnode.jobs.test_payer import APP, USD
+from tests.meshnode.jobs.test_remote_programs import finish
+from tests.meshnode.jobs.test_verdict import PRICED
+from tests.meshnode.models.stub import Stub, chat_handler
+
+pytestmark = [pytest.mark.slow, pytest.mark.real_workers]
+
+SCRIPT = """
+import json, subprocess, sys, meshnode
+
+def rows(count):
+    return [{"question": f"row {n}", "answer": "yes"} for n in range(count)]
+
+def command_line():
+    with open("rows.jsonl", "w") as file:
+        file.writelines(json.dumps(row) + "\\n" for row in rows(1))
+    command = [sys.executable, "-m", "meshnode", "eval", "p", *"rows.jsonl --metric exact --detach --json".split()]
+    return mesh.detached.get(json.loads(subprocess.run(command, check=True, stdout=-1).stdout)["run"])
+
+START = {
+    "evaluate": lambda: mesh.detached.evaluate("p", rows(2)),
+    "optimize": lambda: mesh.detached.optimize("p", rows(2), instructions=["x"], max_trials=2),
+    "select": lambda: mesh.detached.select_demos("p", rows(6), k=1, runs=4),
+    "command": command_line,
+}
+
+with meshnode.connect() as mesh:
+    for name in sys.argv[1:]:
+        if name == "launch":
+            print("RESULT", json.dumps(mesh.detached.evaluate("p", rows(60)).id))
+        elif name in START:
+            (run := START[name]()).wait()
+            print("RESULT", json.dumps(run.id))
+        else:
+            sys.exit(1)
+"""
+
+
+@pytest.fixture
+async def server():
+    async with Stub(chat_handler("yes")) as server:
+        yield server
+
+
+@pytest.fixture
+async def node(lab, server):
+    node = await lab.start("a", models={"small": {"base": server.base, **PRICED}})
+    await push(node.mesh, [file_of("app.py", APP.encode())], (), {})
+    return node
+
+
+async def results_of(job):
+    await job.wait(60)
+    return re.findall(r'RESULT "(.+)"', await log_of(job))
+
+
+async def test_a_job_pays_for_each_submission_once(lab, node, server):
+    work = ["evaluate", "evaluate", "optimize", "select", "command"]
+    job = await lab.submit(node, SCRIPT, *work, "fail", budget_usd=50)
+    children = await results_of(job)
+    paid = len(server.asked)
+    assert len(set(children)) == len(work), await log_of(job)
+    assert (await job.progress()).spent_usd == pytest.approx(paid * USD)
+    assert (await node.detached.get("last")).id == job.id
+
+    await job.resume()
+    assert await results_of(job) == children * 2
+    again = await lab.submit(node, SCRIPT, *work[:2], reuse=job.id)
+    assert (await results_of(again), len(server.asked)) == (children[:2], paid)
+
+    await push(node.mesh, [file_of("app.py", APP.replace("{state}", "changed").encode())], (), {})
+    await finish(await lab.submit(node, SCRIPT, "evaluate", reuse=again.id))
+    assert len(server.asked) == paid + 2
+
+
+async def test_a_job_that_is_done_still_limits_and_controls_its_children(lab, node, server):
+    answer, is_job_done = chat_handler("yes"), asyncio.Event()
+
+    async def answer_later(*arguments):
+        await is_job_done.wait()
+        return await answer(*arguments)
+
+    server.answer_by(answer_later)
+    job = await lab.submit(node, SCRIPT, "launch", budget_usd=20 * USD)
+    result, log, (child_id,) = await finish(job)
+    assert (job.status, result.warning) == ("done", ""), log
+    is_job_done.set()
+    child = await node.detached.get(child_id)
+    for budget_usd in (20 * USD, 30 * USD):
+        with pytest.raises(BudgetUsedUp, match=f"runs resume {job.id} --budget-usd"):
+            await child.wait(40)
+        assert budget_usd - 10 * USD < len(server.asked) * USD <= budget_usd
+        await job.resume(budget_usd=30 * USD)
+    with pytest.raises(InvalidInput, match=child_id):
+        await job.delete()
+    await job.cancel()
+    assert (job.status, child.status) == ("done", "cancelled")
