@@ -26,6 +26,7 @@ from meshnode.evaluation.request_rows import split_request
 from meshnode.evaluation.stored_row import to_stored_row
 from meshnode.evaluation.table_export import error_line, line_of, plain
 from meshnode.models.limits.prices import cost_of
+from meshnode.optimization.demos.request import KIND as SELECTION
 from meshnode.optimization.instruction_diff import diff_instructions
 from meshnode.optimization.parameter_importance import importance_of
 from meshnode.optimization.results import summary
@@ -116,6 +117,7 @@ def describe(params: Mapping[str, str], meshes: Meshes = None) -> dict[str, Any]
             scores = run.scores() if not trials else []
             done, failed = len(scores), sum(one.failed for one in scores)
         history = run.history()
+        demos = data.get("state", {}).get("demos", ()) if run.run.kind == SELECTION else ()
         is_running = run_status(run.run) == "running"  # if so, skip what reads every row
         return {
             **_run_summary(run.run),
@@ -127,6 +129,7 @@ def describe(params: Mapping[str, str], meshes: Meshes = None) -> dict[str, Any]
             "done": done,
             "failed": failed,
             "state_of_program": _truncate(run.state, WHOLE),
+            "demos": [_truncate(one, WHOLE // 8) for one in demos],
             "progress": data.get(PROGRESS),
             **_describe_trials(trials, _number(params, "trial", 0, 0, 1_000_000)),
             "score_history": run.score_history(),

@@ -110,6 +110,7 @@ function isScored(run) {
 }
 
 const isOptimization = (run) => run.kind === "optimisation";
+const isSelection = (run) => run.kind === "selection";
 
 async function showRun(id) {
   if (sweepOf(id)) void followSweep(sweepOf(id), id).catch(showError);
@@ -153,7 +154,7 @@ async function showRun(id) {
   };
 
   const refresh = async () => {
-    if (run.done !== drawn || isOptimization(run)) {
+    if (run.done !== drawn || isOptimization(run) || isSelection(run)) {
       drawn = run.done;
       scores = await request(`/runs/${id}/scores`, { trial });
       $("spread").hidden = !scores.index.length || !isScored(run);
@@ -165,6 +166,12 @@ async function showRun(id) {
     else drawAbout(run);
   };
 
+  const search = async () => {
+    const text = $("search").value.trim();
+    hits = text ? (await request(`/runs/${id}/search`, { text, trial })).index : null;
+    select();
+  };
+
   const showTrial = async (number) => {
     if (number !== trial) {
       trial = number;
@@ -173,8 +180,9 @@ async function showRun(id) {
       if (number !== trial) return; // the user has picked another
       run = found;
       scores = await request(`/runs/${id}/scores`, { trial });
-      select();
+      await search();
     }
+    if (isSelection(run)) return setText($("rows-title"), `Held-out rows ${trial ? "with" : "without"} demos`);
     drawTrials(run, pick, trial);
     showCandidate(run, trial);
     setText($("rows-title"), `Rows of trial ${trial}`);
@@ -187,18 +195,17 @@ async function showRun(id) {
 
   const update = async () => {
     if (isOptimization(run)) await showTrial(hasPicked ? trial : standingOf(run).best ?? 0);
+    if (isSelection(run)) await showTrial(hasPicked ? trial : WITH_DEMOS);
     await refresh();
   };
 
   let typed = 0;
   $("search").addEventListener("input", () => {
     clearTimeout(typed);
-    typed = setTimeout(async () => {
-      const text = $("search").value.trim();
-      hits = text ? (await request(`/runs/${id}/search`, { text, trial })).index : null;
-      select();
-    }, 250);
+    typed = setTimeout(search, 250);
   });
+  $("with-demos").hidden = !isSelection(run);
+  $("with-demos").addEventListener("change", () => pick(Number($("with-demos").value)));
   for (const control of ["only-failed", "order"]) $(control).addEventListener("change", () => select());
   $("row-before").onclick = () => rows.open(rows.at - 1);
   $("row-after").onclick = () => rows.open(rows.at + 1);
@@ -268,9 +275,9 @@ function drawHeading(run) {
 }
 
 function drawFigures(run) {
-  const displayed = isOptimization(run) ? optimizationStatsOf(run)
+  const displayed = isOptimization(run) ? optimizationStatsOf(run) : isSelection(run) ? selectionStatsOf(run)
     : [bestScoreOf(run) ?? ["score", isScored(run) ? run.score.toFixed(2) : "–"], ["examples", formatNumber(run.done)], ["failed", String(run.failed)]];
-  if (isScored(run) && run.interval) displayed.push(["95 % interval", run.interval.map((bound) => bound.toFixed(2)).join(" to ")]);
+  if (isScored(run) && run.interval) displayed.push(["95 % interval", formatInterval(run.interval)]);
   for (const [name, score] of Object.entries(run.summary.scores ?? {})) displayed.push([`score ${name}`, score.toFixed(2)]);
   if (run.summary.truncated) displayed.push(["truncated by max_tokens", String(run.summary.truncated)]);
   if (run.summary.latency_s?.median) displayed.push(["median latency", seconds(run.summary.latency_s.median)]);
@@ -288,6 +295,7 @@ function drawFigures(run) {
 function drawAbout(run) {
   drawHeading(run);
   drawFigures(withProgress(run));
+  if (isSelection(run)) drawSelection(run);
   $("about-mixed").hidden = !run.mixed;
   setText($("about-mixed"), run.mixed ? `This result is mixed. During the run, this changed: ${run.mixed.map(isolate).join("; ")}` : "");
   $("about-conditions").hidden = !Object.keys(run.conditions ?? {}).length;

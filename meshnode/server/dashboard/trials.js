@@ -21,15 +21,21 @@ function standingOf(run) {
   return best ? { best: best.number, score: best.score, base_score: done.find((one) => one.number === 0)?.score } : {};
 }
 
+const formatInterval = (bounds) => bounds.map((bound) => bound.toFixed(2)).join(" to ");
+
+// Return the held-out gain as a pair for `drawStats`.
+function differenceStatOf(test, name) {
+  return [test.established || test.difference_interval[1] < 0 ? name : `${name}: not established`, `${test.difference > 0 ? "+" : ""}${test.difference.toFixed(2)} (${formatInterval(test.difference_interval)})`];
+}
+
 // Return an optimization's figures for `drawStats`, the held-out score first.
 function optimizationStatsOf(run) {
   const { held_out: test } = run.summary, { score, base_score: base } = standingOf(run), candidates = candidatesOf(run);
-  const range = (bounds) => bounds.map((bound) => bound.toFixed(2)).join(" to ");
   const counted = (status) => candidates.filter((one) => one.status === status).length;
   return [
     test && [`held-out score, on ${formatNumber(test.examples)} examples`, test.score.toFixed(2)],
-    test?.interval && ["its 95 % interval", range(test.interval)],
-    test && [test.established ? "against the base" : "against the base: not established", `${test.difference > 0 ? "+" : ""}${test.difference.toFixed(2)} (${range(test.difference_interval)})`],
+    test?.interval && ["its 95 % interval", formatInterval(test.interval)],
+    test && differenceStatOf(test, "against the base"),
     [test ? "score in the search" : "score", score?.toFixed(2) ?? "–"],
     run.progress?.is_testing && ["held-out score", "testing"],
     ["baseline", base?.toFixed(2) ?? "–"],

@@ -1,6 +1,7 @@
 """Browser tests of stored runs: row list, search, row details and comparison."""
 
 import hashlib
+import re
 import shutil
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -17,6 +18,7 @@ from meshnode.evaluation.stored_row import to_finished
 from meshnode.storage import open_runs
 from meshnode.storage.run_owner import OWNER_KEY
 from meshnode.storage.runs import Finished
+from tests.acceptance.browser.distracted_app import app as distracted_app
 from tests.acceptance.browser.test_page import browser, chromium, complaints, page  # noqa: F401 - fixtures
 from tests.compatibility.releases import HERE
 from tests.e2e.conftest import Cluster
@@ -304,3 +306,21 @@ def test_an_optimization_is_shown_while_it_runs(address, folder, page, complaint
     expect(rows(page).first).to_contain_text("unknown")
     assert page.locator("#course img").count() == 0
     assert complaints == []
+
+
+def test_a_selection_shows_its_demos_and_the_rows_with_and_without_them(address, folder, page, complaints):  # noqa: F811
+    from playwright.sync_api import expect
+
+    examples = [{"question": f"{MARKUP} case {number}", "answer": "yes"} for number in range(60)]
+    with meshnode.connect(app=distracted_app) as mesh:
+        chosen = mesh.demos.select("qa", examples, k=2, runs=16, store=f"sqlite:///{folder}/runs.db")
+    page.goto(f"{address}/runs/{chosen.run}")
+    expect(page.get_by_text("The program scored better without demos: 100.00 against 0.00.").first).to_be_visible()
+    demos = page.locator("#demo-list li")
+    expect(demos).to_contain_text([one["question"] for one in chosen.demos])
+    expect(page.locator("#rows-title")).to_have_text("Held-out rows with demos")
+    expect(rows(page).first).to_contain_text("distracted")
+    page.get_by_label("Program to show").select_option("without demos")
+    expect(page.locator("#rows-title")).to_have_text("Held-out rows without demos")
+    expect(rows(page).first).to_have_attribute("aria-label", re.compile("score 1: .* expected yes; yes$"))
+    assert (demos.locator("img").count(), complaints) == (0, [])
