@@ -7,6 +7,7 @@ attempt finds that id. If it cannot use the run, it stores another id under a ke
 from __future__ import annotations
 
 import hashlib
+import os
 from collections.abc import AsyncGenerator, Sequence
 from contextlib import aclosing, suppress
 from typing import NamedTuple
@@ -22,6 +23,9 @@ from meshnode.mesh import Mesh
 from meshnode.models.limits.run_budget import NESTED_LEVEL, account_of_run
 
 log = structlog.get_logger("meshnode.detached")
+
+#: In a job that resumes from kept files, the Unix time of the newest one.
+CHECKPOINT_VARIABLE = "_MESHNODE_CHECKPOINT_AT"
 
 Description = Sequence[object]
 
@@ -51,9 +55,9 @@ class Parent:
         self._owner = record.owner
         self.job = record.run_id
 
-    async def repeat_run(self, run_id: str, given: Description, inputs: Description) -> str:
+    async def repeat_run(self, run_id: str, given: Description, inputs: Description, *, is_sample: bool) -> str:
         """Return the id of a run of a program that stands for this submission, or "" if it must be submitted."""
-        async with aclosing(self._earlier(run_id, given, inputs)) as found:
+        async with aclosing(self._earlier(run_id, given, inputs, is_sample)) as found:
             async for earlier in found:
                 if earlier.can_continue:
                     await self._continue(earlier)
@@ -65,7 +69,7 @@ class Parent:
     async def repeat_job(self, run_id: str, given: Description, inputs: Description) -> tuple[str, bool]:
         """Return the latest equal job or sweep, or "", and whether it stands for this one. If not, reuse it."""
         latest = ""
-        async with aclosing(self._earlier(run_id, given, inputs)) as found:
+        async with aclosing(self._earlier(run_id, given, inputs, is_sample=True)) as found:
             async for earlier in found:
                 if earlier.can_continue and earlier.is_unchanged:
                     await self._continue(earlier)
@@ -75,13 +79,21 @@ class Parent:
                 latest = earlier.run_id
         return latest, False
 
-    async def _earlier(self, run_id: str, given: Description, inputs: Description) -> AsyncGenerator[_Earlier, None]:
-        """Yield the equal submissions that still exist, oldest first. After the last one, `run_id` is stored."""
+    async def _earlier(
+        self, run_id: str, given: Description, inputs: Description, is_sample: bool
+    ) -> AsyncGenerator[_Earlier, None]:
+        """Yield the equal submissions that still exist, oldest first. After the last one, `run_id` is stored.
+
+        is_sample: repeating it gives another result, so a script whose kept files may have one wants a further one.
+        """
         key, digest, runs = _digest(given), _digest(inputs), self._mesh.state.machine.runs
         value = msgspec.msgpack.encode((run_id, digest))
         while stored := await self._mesh.request(self._owner, ExchangeDecision(self.job, key, value, True)):
             earlier_id, earlier_digest = msgspec.msgpack.decode(stored)
             if records := [one for one in runs.with_members(earlier_id) if one.status != "deleted"]:
+                is_other_step = earlier_digest != digest or (is_sample and all(one.status == "done" for one in records))
+                if is_other_step and records[0].spec.created_ms / 1000 < float(os.environ.get(CHECKPOINT_VARIABLE, 0)):
+                    continue
                 is_own = runs.payers.get(earlier_id, ())[:1] == (self.job,)
                 yield _Earlier(earlier_id, records, is_own, earlier_digest == digest)
             key = _digest([key, earlier_id])

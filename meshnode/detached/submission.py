@@ -167,8 +167,9 @@ class Submitter:
         examples = inputs.encode_examples(submission.examples, settings.get("limit"))
         if parent is not None:
             chunks = [one async for one in examples]
-            given = [run.kind, run.program, settings.get(NAME), options.data, *(part.data for part, _ in chunks)]
-            if earlier := await parent.repeat_run(run.run_id, given, self._pinned(submission)):
+            given = [run.kind, run.program, settings.get(NAME), shipment and shipment.code.files, options, *chunks]
+            is_sample = settings.get("cache") is False
+            if earlier := await parent.repeat_run(run.run_id, given, self._pinned(submission), is_sample=is_sample):
                 return earlier
             examples = read_in_thread(iter(chunks))
 
@@ -189,11 +190,11 @@ class Submitter:
         return run.run_id
 
     def _pinned(self, submission: PreparedSubmission) -> list[object]:
-        """Return the code, state and variables that a run starts with."""
+        """Return the deployed apps, state and variables that a run starts with."""
         apps = {one.app for one in self._mesh.members() if still_offers(one, submission.run.program, {})}
         settings = {**submission.run.settings, **submission.settings}
         settings[PINNED] = weights.DEFAULTS | settings.get(PINNED, {})  # the first selection registers them
-        return [self._shipment.code.files if self._shipment else apps, settings]
+        return [None if self._shipment else apps, settings]
 
     async def _check_format(self) -> None:
         state = self._mesh.state

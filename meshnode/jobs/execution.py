@@ -24,6 +24,7 @@ from consensus.machines.runs import sweep_of
 from meshnode.cluster.security.keyring import KeyRing
 from meshnode.core.config.secrets import ConfiguredSecrets
 from meshnode.core.text.redaction import secrets_of
+from meshnode.detached.children import CHECKPOINT_VARIABLE
 from meshnode.detached.copy_writer import CopyWriter
 from meshnode.detached.messages import LiveProgress
 from meshnode.detached.ownership import is_final
@@ -281,6 +282,7 @@ class Execution:
             **(home_variables() if self._site.is_submitters else {}),
             **self._site.mesh_variables(),
             TAGS_VARIABLE: json.dumps(spec.tags),
+            CHECKPOINT_VARIABLE: str(self._checkpoint_at),
             **environment.variables,
             **spec.env,
             **secrets,

@@ -107,3 +107,24 @@ async def test_a_job_that_is_done_still_limits_and_controls_its_children(lab, no
         await job.delete()
     await job.cancel()
     assert (job.status, child.status) == ("done", "cancelled")
+
+
+RESUMING_SCRIPT = """
+import json, os, pathlib, sys, meshnode
+
+kept = pathlib.Path(os.environ["MESHNODE_KEEP_DIR"], "step")
+step = 2 if kept.exists() else 1
+with meshnode.connect() as mesh:
+    mesh.variables.register("step", int, 0)
+    mesh.variables.set("step", step)
+    print("RESULT", json.dumps(mesh.detached.evaluate("p", [{"question": "row", "answer": "yes"}]).wait().run))
+kept.touch()
+sys.exit(2 - step)
+"""
+
+
+async def test_a_script_that_resumes_from_kept_files_does_not_get_the_run_of_an_earlier_step(lab, node):
+    job = await lab.submit(node, RESUMING_SCRIPT)
+    await job.wait(60)
+    await job.resume()
+    assert len(set(await results_of(job))) == 2, await log_of(job)
