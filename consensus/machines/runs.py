@@ -309,7 +309,7 @@ class RunRecords:
         allowed, status = _TRANSITIONS[command.action]
         if children := self.unfinished_children(record.run_id):
             if command.action == "delete":
-                return f"it pays for the unfinished run {children[0].run_id}; cancel it first"
+                return f"its child {children[0].run_id} is unfinished; cancel this job first, or wait for its children"
             if record.status == "done":  # only its children are left to control
                 return replace(record, budget=command.budget or record.budget)
         if record.status not in allowed:

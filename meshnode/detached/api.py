@@ -69,7 +69,7 @@ class DetachedRuns:
         self._mesh = mesh
         self._engine = engine
         self.placement = Placement(mesh, voters)
-        self.submitter = Submitter(mesh, engine, self.placement)
+        self.submitter = Submitter(mesh, engine, self.placement, lambda run_id: self._handle(run_id, "")._read)
         self._uploads = Uploads(mesh)
         self.store = LocalStore(partial(all_read_chunks, mesh), partial(fetch_intact, mesh))
         self._kinds: dict[str, RunKind] = {}
@@ -124,13 +124,10 @@ class DetachedRuns:
     async def get(self, run: str) -> RunHandle:
         """Return the handle for an id, for the newest run with a name, or for "last". Raises InvalidInput, NoLeader.
 
-        "last" is the caller's own newest run, or else anybody's. A job's children count only inside it.
+        "last" is the caller's own newest run, or else anybody's.
         """
         is_current = await catch_up(self._mesh)
-        records, user = self._records(), current_user()
-        if run == LAST:
-            payers, job = self._mesh.state.machine.runs.payers, self._engine.enclosing_job
-            records = [one for one in records if payers.get(one.run_id, (job,))[0] == job]
+        records, user = [one for one in self._records() if run != LAST or self.may_be_last(one)], current_user()
         own = [one for one in records if user_in(one.spec.by) == user] if run == LAST and user else []
         for record in own or records:
             if run and run in (record.run_id, record.spec.name, LAST):
@@ -141,6 +138,11 @@ class DetachedRuns:
             raise outage_error(self._mesh, run)
         newest = ", ".join(record.run_id for record in records[:5]) or "none yet"
         raise InvalidInput(f"this mesh has no detached run {run!r}; the newest: {newest}; see `meshnode runs list`")
+
+    def may_be_last(self, record: RunRecord) -> bool:
+        """Return whether "last" can mean a run. A job's children count only inside that job."""
+        job = self._engine.enclosing_job
+        return self._mesh.state.machine.runs.payers.get(record.run_id, (job,))[0] == job
 
     def handle_of(self, record: RunRecord) -> RunHandle:
         """Return the handle of a record."""

@@ -15,7 +15,7 @@ from typing import NamedTuple
 import msgspec
 import structlog
 
-from consensus.machines.runs import ACTIVE, UNFINISHED, Action, ControlRun, RunRecord, sweep_of
+from consensus.machines.runs import UNFINISHED, Action, ControlRun, RunRecord, sweep_of
 from meshnode.detached.messages import ExchangeDecision, PauseAtBudget
 from meshnode.errors import InvalidInput, MeshError
 from meshnode.evaluation.request_rows import KIND as JOB
@@ -55,16 +55,18 @@ class Parent:
         self._owner = record.owner
         self.job = record.run_id
 
-    async def repeat_run(self, run_id: str, given: Description, inputs: Description, *, is_sample: bool) -> str:
-        """Return the id of a run of a program that stands for this submission, or "" if it must be submitted."""
+    async def repeat_run(
+        self, run_id: str, given: Description, inputs: Description, *, is_sample: bool
+    ) -> tuple[str, bool]:
+        """Return the latest equal run of a program, or "", and whether it stands for this one. If not, reuse it."""
+        latest = ""
         async with aclosing(self._earlier(run_id, given, inputs, is_sample)) as found:
             async for earlier in found:
-                if earlier.can_continue:
+                if earlier.can_continue or (earlier.is_unchanged and earlier.records[0].status == "done"):
                     await self._continue(earlier)
-                    return earlier.run_id
-                if earlier.is_unchanged and earlier.records[0].status in (*ACTIVE, "done"):
-                    return earlier.run_id
-        return ""
+                    return earlier.run_id, True
+                latest = earlier.run_id if earlier.is_unchanged else latest
+        return latest, False
 
     async def repeat_job(self, run_id: str, given: Description, inputs: Description) -> tuple[str, bool]:
         """Return the latest equal job or sweep, or "", and whether it stands for this one. If not, reuse it."""

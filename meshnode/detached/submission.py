@@ -16,7 +16,7 @@ from consensus.machines.runs import ControlRun, Copy, CreateChildRun, CreateRun,
 from meshnode.core.fan_out import alive_peers, request_all
 from meshnode.detached import inputs
 from meshnode.detached.children import Parent, find_parent
-from meshnode.detached.chunks import read_in_thread
+from meshnode.detached.chunks import Read, read_in_thread
 from meshnode.detached.execution import Engine
 from meshnode.detached.messages import AbortUpload, PollSubmitter, ShareRows, WriteCopy
 from meshnode.detached.notifications import webhook_part
@@ -47,8 +47,10 @@ ABORT_S = 10.0
 class Submitter:
     """Submits runs from any member. A rejected submission leaves nothing behind."""
 
-    def __init__(self, mesh: Mesh, engine: Engine, placement: Placement) -> None:
+    def __init__(self, mesh: Mesh, engine: Engine, placement: Placement, reader: Callable[[str], Read]) -> None:
+        """reader: returns the function that reads a stored run."""
         self._mesh = mesh
+        self._reader = reader
         self._shipment: Shipment | None = None
         self._engine = engine
         self._placement = placement
@@ -163,13 +165,14 @@ class Submitter:
         if shipment is not None:
             options = inputs.encode_options(inputs.decode_options(options) | {SHIPS_CODE: True})
         run = new_run(prepared.program, prepared.kind, {**prepared.settings, "by": user_at_host(), **more}, "")
-        settings, count = run.settings, 0
+        settings, count, earlier = run.settings, 0, ""
         examples = inputs.encode_examples(submission.examples, settings.get("limit"))
         if parent is not None:
             chunks = [one async for one in examples]
             given = [run.kind, run.program, settings.get(NAME), shipment and shipment.code.files, options, *chunks]
-            is_sample = settings.get("cache") is False
-            if earlier := await parent.repeat_run(run.run_id, given, self._pinned(submission), is_sample=is_sample):
+            pinned, is_sample = self._pinned(submission), settings.get("cache") is False
+            earlier, is_same = await parent.repeat_run(run.run_id, given, pinned, is_sample=is_sample)
+            if is_same:
                 return earlier
             examples = read_in_thread(iter(chunks))
 
@@ -182,6 +185,9 @@ class Submitter:
             if shipment is not None:
                 async for part in shipment.parts():
                     yield Delta(parts=[part])
+            if earlier:
+                async for delta in _work_of(self._reader(earlier)):
+                    yield delta
 
         name, created_ms = settings.get(NAME, ""), int(run.created * 1000)
         spec = RunSpec(run.kind, prepared.program, settings.get("metric", ""), 0, name, created_ms, settings["by"])
@@ -238,3 +244,12 @@ class Submitter:
                     continue
                 name = next((one.name for one in self._mesh.members() if one.node_id == copy.node), copy.node)
                 raise StorageError(f"{name} cannot store the run ({error}); fix that and submit again") from None
+
+
+async def _work_of(read: Read) -> AsyncIterator[Delta]:
+    """Yield the checkpoint and rows of an unfinished run, from which an equal run can resume."""
+    yield Delta(checkpoints=(await read("history", -1)).checkpoints)
+    after = -1
+    while rows := (await read("rows", after)).rows:
+        yield Delta(rows=rows)
+        after = rows[-1].index

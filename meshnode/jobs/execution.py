@@ -238,7 +238,7 @@ class Execution:
     async def _warn_of_unseen_requests(self) -> None:
         mesh = self._site.mesh
         has_budget = mesh.state.machine.ledger.rules(account_of_run(sweep_of(self._run_id) or self._run_id)) is not None
-        has_children = bool(mesh.state.machine.runs.unfinished_children(self._run_id))
+        has_children = self.shared is not None and bool(self.shared.submissions)
         if has_budget and not has_children and await spent_on(mesh, self._run_id) is None:
             self._state.warning = "; ".join(filter(None, (self._state.warning, _UNSEEN)))
             self._warn(_UNSEEN)

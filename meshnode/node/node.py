@@ -11,6 +11,7 @@ from collections.abc import AsyncIterator, Iterable, Mapping
 from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING, Any, Unpack, cast
 
+import structlog
 from msgspec.structs import replace
 
 from meshnode.core.config.node import Config
@@ -68,6 +69,8 @@ if TYPE_CHECKING:
     from meshnode.programs.app import App
     from meshnode.workers.ecosystems.service import Ecosystems
 
+log = structlog.get_logger("meshnode.node")
+
 
 class Node(CoreNode):
     """A member of the mesh, for asyncio: `async with Node(Config(seeds=["host-a:7700"]), app=app) as node`.
@@ -114,6 +117,8 @@ class Node(CoreNode):
             self.models.relay = job_relay(self.config, self.mesh, self.models)
             if self.models.relay is not None:
                 self._payer.job, self._job_tags = os.environ[JOB_VARIABLE], job_tags()
+        elif job_relay(self.config, self.mesh, self.models) is not None:
+            log.warning("this node's work is not charged to the job that it runs in; give it the role 'client'")
 
     async def _load_app(self, location: str) -> None:
         """Load the app in a thread, then undo any changes it made to logging."""

@@ -97,6 +97,7 @@ class MeshRuns:
         found = [(one["created"], one["run_id"]) for one in named]
         detached = [one for one in records.values() if run in (LAST, one.spec.name) and one.status != "deleted"]
         detached = [one for one in detached if user in ("", user_in(one.spec.by))]
+        detached = [one for one in detached if run != LAST or self._node.detached.may_be_last(one)]
         found += [(one.spec.created_ms / 1000, one.run_id) for one in detached[-1:]]
         return max(found)[1] if found else run
 

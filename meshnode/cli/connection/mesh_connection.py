@@ -117,8 +117,11 @@ class MeshConnection:
         return self._config(self._mesh_settings)
 
     def standalone_config(self) -> Config:
-        """Configure a temporary node whose only seeds are those of the environment or the configuration file."""
-        return self._config({})
+        """Configure a temporary node whose only seeds are those of the environment or the configuration file.
+
+        Inside a job it is a client, so that the job pays for its work.
+        """
+        return self._config({"seeds": _job_seeds() or None})
 
     def optional_mesh_config(self, *, use_local_nodes: bool) -> Config:
         """Configure a temporary node that is a client if there is a mesh to join, and standalone otherwise."""

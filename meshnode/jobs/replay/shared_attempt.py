@@ -66,7 +66,7 @@ class SharedAttempt:
         self._waits = task_requests.local[self._mark] = TaskRequests(self._note_wait)
         self._deciding = asyncio.Lock()
         self._responses_before: dict[bytes, int] = {}  # by the key of a decision
-        self._submissions: Counter[bytes] = Counter()
+        self.submissions: Counter[bytes] = Counter()  # of children, by key
         self.is_open = True
 
     def close(self) -> None:
@@ -101,8 +101,8 @@ class SharedAttempt:
     async def exchange(self, request: ExchangeDecision) -> bytes | None:
         """See `ExchangeDecision`. The responses behind a stored decision count as replayed."""
         if request.is_submission:
-            self._submissions[request.key] += 1
-            request = replace(request, key=b"%b %d" % (request.key, self._submissions[request.key]))
+            self.submissions[request.key] += 1
+            request = replace(request, key=b"%b %d" % (request.key, self.submissions[request.key]))
         report, job = self._gateway.report, JobReader.in_store(self._attempt.store, request.run_id)
         is_first, so_far = request.key not in self._responses_before, report.replayed + report.requested
         used = so_far - self._responses_before.setdefault(request.key, so_far)

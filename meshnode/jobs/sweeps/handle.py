@@ -121,7 +121,7 @@ class SweepHandle:
         """Delete all members. Raises InvalidInput if one is queued or running."""
         await self._mesh.state.barrier("linearizable")
         if await self._is_submitting() or any(one.status in ACTIVE or self._has_children(one) for one in self.jobs):
-            raise InvalidInput(f"{self.id} has work that is queued or running; cancel it first")
+            raise InvalidInput(f"{self.id} has members that are active, or have unfinished children; cancel it first")
         if missing := self._missing():  # the first of them may be half uploaded
             total = self._records()[0].spec.total
             await self._detached.submitter.discard(member_id(self.id, total - missing + 1, total))

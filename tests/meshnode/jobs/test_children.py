@@ -6,6 +6,7 @@ import re
 import pytest
 
 from meshnode.errors import BudgetUsedUp, InvalidInput
+from meshnode.server.mesh_runs import MeshRuns
 from meshnode.shipping.bundle import file_of
 from meshnode.workers.deploy.sender import push
 from tests.meshnode.jobs.test_jobs import lab as lab
@@ -23,10 +24,10 @@ import json, subprocess, sys, meshnode
 def rows(count):
     return [{"question": f"row {n}", "answer": "yes"} for n in range(count)]
 
-def command_line():
+def command_line(*flags):
     with open("rows.jsonl", "w") as file:
         file.writelines(json.dumps(row) + "\\n" for row in rows(1))
-    command = [sys.executable, "-m", "meshnode", "eval", "p", *"rows.jsonl --metric exact --detach --json".split()]
+    command = [sys.executable, *"-m meshnode eval p rows.jsonl --metric exact --detach --json".split(), *flags]
     return mesh.detached.get(json.loads(subprocess.run(command, check=True, stdout=-1).stdout)["run"])
 
 START = {
@@ -34,6 +35,8 @@ START = {
     "optimize": lambda: mesh.detached.optimize("p", rows(2), instructions=["x"], max_trials=2),
     "select": lambda: mesh.detached.select_demos("p", rows(6), k=1, runs=4),
     "command": command_line,
+    "shipped": lambda: command_line("--app", "own:app"),
+    "many": lambda: mesh.detached.evaluate("p", rows(30)),
 }
 
 with meshnode.connect() as mesh:
@@ -67,13 +70,14 @@ async def results_of(job):
 
 
 async def test_a_job_pays_for_each_submission_once(lab, node, server):
-    work = ["evaluate", "evaluate", "optimize", "select", "command"]
+    work = ["evaluate", "evaluate", "optimize", "select", "command", "shipped"]
+    (lab.folder / "project/own.py").write_text(APP)
     job = await lab.submit(node, SCRIPT, *work, "fail", budget_usd=50)
     children = await results_of(job)
     paid = len(server.asked)
     assert len(set(children)) == len(work), await log_of(job)
     assert (await job.progress()).spent_usd == pytest.approx(paid * USD)
-    assert (await node.detached.get("last")).id == job.id
+    assert (await node.detached.get("last")).id == await MeshRuns(node, "local").find("last") == job.id
 
     await job.resume()
     assert await results_of(job) == children * 2
@@ -83,6 +87,19 @@ async def test_a_job_pays_for_each_submission_once(lab, node, server):
     await push(node.mesh, [file_of("app.py", APP.replace("{state}", "changed").encode())], (), {})
     await finish(await lab.submit(node, SCRIPT, "evaluate", reuse=again.id))
     assert len(server.asked) == paid + 2
+
+
+async def test_a_reusing_job_pays_only_for_the_rows_that_a_paused_child_lacks(lab, node, server):
+    job = await lab.submit(node, SCRIPT, "many", budget_usd=20 * USD)
+    with pytest.raises(BudgetUsedUp):
+        await job.wait(60)
+    (paused,) = node.mesh.state.machine.runs.unfinished_children(job.id)
+    with pytest.raises(BudgetUsedUp):
+        await (child := await node.detached.get(paused.run_id)).wait(60)
+    paid, stored = len(server.asked), len([row async for row in child.rows()])
+    result, log, _ = await finish(again := await lab.submit(node, SCRIPT, "many", budget_usd=1, reuse=job.id))
+    assert (stored > 0, len(server.asked) - paid, result.warning) == (True, 30 - stored, ""), log
+    assert (await again.progress()).spent_usd == pytest.approx((30 - stored) * USD)
 
 
 async def test_a_job_that_is_done_still_limits_and_controls_its_children(lab, node, server):
