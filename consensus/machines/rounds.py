@@ -24,7 +24,15 @@ from consensus.bft.messages import Certificate, digest_of
 from consensus.bft.quorum import Round
 from consensus.machines.values import MAX_NAME_LENGTH, Refusal, RefusedByRule, check_text, refuse
 from consensus.selection.agreement import PROOF_FORMAT, VECTOR_FORMAT, Proof, Rules, agreement_error, candidate_error
-from consensus.selection.candidates import MAX_CANDIDATES_PER_NODE, Candidate, Merged, merge, set_digest
+from consensus.selection.candidates import (
+    MAX_CANDIDATES_PER_NODE,
+    MAX_DEMO_BYTES,
+    MAX_LARGE_DEMO_BYTES,
+    Candidate,
+    Merged,
+    merge,
+    set_digest,
+)
 from consensus.selection.ranking import Ranking
 from consensus.selection.scores import Commitment, Reveal, reveal_error
 
@@ -56,6 +64,9 @@ class OpenRankedRound(OpenRound, array_like=True, frozen=True, tag="round.open_r
 class Submit(msgspec.Struct, array_like=True, frozen=True, tag="round.submit"):
     """All candidates of one validator, possibly none. Signed as a whole, so that none can be omitted."""
 
+    max_bytes: ClassVar[int] = MAX_SUBMISSION_BYTES
+    max_demo_bytes: ClassVar[int] = MAX_DEMO_BYTES
+
     round: str
     node_id: str
     candidates: tuple[Candidate, ...]
@@ -65,6 +76,13 @@ class Submit(msgspec.Struct, array_like=True, frozen=True, tag="round.submit"):
         """Return the bytes that the signature covers."""
         digests = [candidate.digest for candidate in self.candidates]
         return b"meshnode.submit.1\0" + msgspec.msgpack.encode([the_round.digest, self.node_id, digests])
+
+
+class SubmitLarge(Submit, array_like=True, frozen=True, tag="round.submit_large"):
+    """A submission beyond the limits of `Submit`, with the same signature."""
+
+    max_bytes: ClassVar[int] = 496 * 1024  # with its signatures, it fits in one command
+    max_demo_bytes: ClassVar[int] = MAX_LARGE_DEMO_BYTES
 
 
 class Commit(msgspec.Struct, array_like=True, frozen=True, tag="round.commit"):
@@ -102,7 +120,7 @@ class Settle(msgspec.Struct, array_like=True, frozen=True, tag="round.settle"):
     certificate: Certificate
 
 
-Command: TypeAlias = OpenRound | OpenRankedRound | Submit | Commit | Show | ShowRanking | Proceed | Settle
+Command: TypeAlias = OpenRound | OpenRankedRound | Submit | SubmitLarge | Commit | Show | ShowRanking | Proceed | Settle
 
 
 class RoundAt(msgspec.Struct, array_like=True, frozen=True, tag="round"):
@@ -292,15 +310,15 @@ def _submit(state: RoundState, command: Submit, verify: Verify) -> RoundState:
     limit = candidates_each(len(state.validators))
     if len(command.candidates) > limit or len({one.digest for one in command.candidates}) != len(command.candidates):
         raise refuse(state.id, "limit", f"a validator may submit at most {limit} candidates, without duplicates")
-    if sum(one.size for one in command.candidates) > MAX_SUBMISSION_BYTES:
-        raise refuse(state.id, "limit", f"the candidates have more than {MAX_SUBMISSION_BYTES} bytes")
+    if sum(one.size for one in command.candidates) > command.max_bytes:
+        raise refuse(state.id, "limit", f"the candidates have more than {command.max_bytes} bytes")
     the_round = state.round
     if not verify(state.validators[command.node_id], command.signature, command.signed_bytes(the_round)):
         raise refuse(state.id, "signature", f"the signature of {command.node_id} is invalid")
     for candidate in command.candidates:
         if candidate.node_id != command.node_id:
             raise refuse(state.id, "signature", "a validator may submit only its own candidates")
-        if (problem := candidate_error(candidate, the_round, verify)) is not None:
+        if (problem := candidate_error(candidate, the_round, verify, command.max_demo_bytes)) is not None:
             raise refuse(state.id, "signature", problem)
     return msgspec.structs.replace(
         state,

@@ -2,7 +2,7 @@
 
     candidates.py   proposed demos, deduplicated by content
     scores.py       commit-reveal of signed fixed-point score vectors, and their aggregation
-    similarity.py   fixed-point similarity of two demos
+    similarity.py   fixed-point similarity of two demos, for format 2 and earlier releases
     choice.py       selects k candidates by quality, diversity and cost, and hashes the result
     ranking.py      selects the sequence that the validators have scored best
     agreement.py    the value that they vote on, and its proof

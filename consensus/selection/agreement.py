@@ -14,7 +14,15 @@ from consensus.bft.certificate import Verify, proves
 from consensus.bft.messages import Certificate, digest_of
 from consensus.bft.quorum import Round
 from consensus.nested_msgpack import MALFORMED, decode
-from consensus.selection.candidates import Candidate, Merged, demo_error, merge, set_digest, trace_error
+from consensus.selection.candidates import (
+    MAX_LARGE_DEMO_BYTES,
+    Candidate,
+    Merged,
+    demo_error,
+    merge,
+    set_digest,
+    trace_error,
+)
 from consensus.selection.choice import MAX_CHOSEN, Chosen, Weights, result_digest, select
 from consensus.selection.ranking import Ranking, chosen_in, winner
 from consensus.selection.scores import Reveal
@@ -72,12 +80,14 @@ _decoders: dict[int, msgspec.msgpack.Decoder[Agreement]] = {
 }
 
 
-def candidate_error(candidate: Candidate, the_round: Round, verify: Verify) -> str | None:
+def candidate_error(
+    candidate: Candidate, the_round: Round, verify: Verify, limit_bytes: int = MAX_LARGE_DEMO_BYTES
+) -> str | None:
     """Return a one-line reason why the candidate is invalid, or None."""
     key = the_round.validators.get(candidate.node_id)
     if key is None:
         return f"{candidate.node_id} is not a validator of this round"
-    if (problem := demo_error(candidate.demo) or trace_error(candidate.trace)) is not None:
+    if (problem := demo_error(candidate.demo, limit_bytes) or trace_error(candidate.trace)) is not None:
         return problem
     if not verify(key, candidate.signature, candidate.signed_bytes(the_round)):
         return f"the signature of {candidate.node_id} is invalid"

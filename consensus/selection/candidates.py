@@ -3,22 +3,27 @@
 A demo is a UTF-8 JSON object of input and output fields or, for a program with several predictors, one such object per
 predictor. A trace is a JSON list of steps, each an object nested at most two levels deep; it is empty for a plain
 example. Candidates with the same demo and trace are merged.
+
+A demo that nests more deeply is wrapped, {"mesh.json": its JSON as a string}, so that replicas never parse it.
 """
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
 from collections.abc import Iterable
-from typing import TypeAlias
+from typing import Any, TypeAlias
 
 import msgspec
 
 from consensus.bft.quorum import Round
 from consensus.nested_msgpack import MALFORMED
 
-MAX_DEMO_BYTES = 16 * 1024
+MAX_DEMO_BYTES = 16 * 1024  # in a `Submit`, which every release applies
+MAX_LARGE_DEMO_BYTES = 384 * 1024
 MAX_TRACE_BYTES = 16 * 1024
 MAX_CANDIDATES_PER_NODE = 32
+_WRAPPED = "mesh.json"
 
 # No deeper than this, so that no input can exhaust a decoder's stack on one node and not on another.
 _Plain: TypeAlias = str | int | float | bool | None
@@ -60,15 +65,29 @@ class Merged(msgspec.Struct, frozen=True):
     proposers: tuple[str, ...]
 
 
-def demo_error(demo: bytes) -> str | None:
+def demo_error(demo: bytes, limit_bytes: int = MAX_DEMO_BYTES) -> str | None:
     """Return a one-line reason why the bytes are not a valid demo, or None."""
-    if len(demo) > MAX_DEMO_BYTES:
-        return f"a demo of {len(demo)} bytes is above the limit of {MAX_DEMO_BYTES}"
+    if len(demo) > limit_bytes:
+        return f"a demo of {len(demo)} bytes is above the limit of {limit_bytes}"
     try:
         fields = _demo_decoder.decode(demo)
     except MALFORMED:
         return "a demo must be a JSON object of plain values or nested objects"
     return None if fields and {} not in fields.values() else "a demo needs at least one field"
+
+
+def wrapped(demo: bytes) -> bytes:
+    """Return any JSON object in a form that a candidate may have."""
+    return demo if demo_error(demo, len(demo)) is None else msgspec.json.encode({_WRAPPED: demo.decode()})
+
+
+def fields_of(demo: bytes) -> dict[str, Any]:
+    """Decode a candidate's valid demo, and reverse `wrapped`."""
+    fields: dict[str, Any] = msgspec.json.decode(demo)
+    if fields.keys() == {_WRAPPED} and isinstance(text := fields[_WRAPPED], str):
+        with contextlib.suppress(*MALFORMED):
+            return msgspec.json.decode(text, type=dict[str, Any])
+    return fields
 
 
 def trace_error(trace: bytes) -> str | None:

@@ -74,9 +74,22 @@ def share_of(k: int, proposers: int, f: int) -> int:
 
 
 class Chooser:
-    """Picks sets of up to k candidates, by position, under a round's rules. Up to f proposers may be Byzantine."""
+    """Picks sets of up to k candidates, by position, under a round's rules. Up to f proposers may be Byzantine.
 
-    def __init__(self, candidates: Sequence[Merged], k: int, weights: Weights, f: int = 0) -> None:
+    similar: compares two positions, from 0 to SCALE. With it, near-duplicates complete a set that would be short,
+    unless the weights are stricter about them than the default. Without it, the rules are those of proof format 2.
+    """
+
+    def __init__(
+        self,
+        candidates: Sequence[Merged],
+        k: int,
+        weights: Weights,
+        f: int = 0,
+        similar: Callable[[int, int], int] | None = None,
+    ) -> None:
+        self._similar = similar or (lambda one, other: similarity(self.tokens[one], self.tokens[other]))
+        self._completes = similar is not None and weights.near_duplicate >= Weights().near_duplicate
         self._candidates = candidates
         self._k = k
         self._weights = weights
@@ -95,24 +108,27 @@ class Chooser:
         quota_used: Counter[str] = Counter()
         nearest = [0] * len(candidates)  # the highest similarity to a chosen demo
         chosen: list[int] = []
-        while left and len(chosen) < self._k:
+        while len(chosen) < self._k:
+            distinct = [one for one in left if nearest[one] < weights.near_duplicate]
+            if not (pool := distinct or (left if self._completes else [])):
+                break
             gains = [
                 weights.quality * quality + weights.diversity * (SCALE - nearest[one]) - weights.cost * self._costs[one]
-                for one, quality in zip(left, qualities_of(chosen, left), strict=True)
+                for one, quality in zip(pool, qualities_of(chosen, pool), strict=True)
             ]
-            best = left.pop(gains.index(max(gains)))  # ties go to the smallest digest
+            best = pool[gains.index(max(gains))]  # ties go to the smallest digest
+            left.remove(best)
             chosen.append(best)
             charged = min(candidates[best].proposers, key=lambda node: (quota_used[node], node))
             quota_used[charged] += 1
             nearest = list(map(max, nearest, self._similarities_to(best)))
-            left = [one for one in left if nearest[one] < weights.near_duplicate]
             if quota_used[charged] >= self._share:
                 left = [one for one in left if any(quota_used[by] < self._share for by in candidates[one].proposers)]
         return tuple(chosen)
 
     def _similarities_to(self, position: int) -> list[int]:
         if position not in self._similarities:
-            self._similarities[position] = [similarity(tokens, self.tokens[position]) for tokens in self.tokens]
+            self._similarities[position] = [self._similar(one, position) for one in range(len(self.tokens))]
         return self._similarities[position]
 
 
