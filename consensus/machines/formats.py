@@ -45,6 +45,7 @@ SINCE: dict[type, int] = {
     rounds.ShowRanking: 5,
     runs.AdoptRun: 5,
     runs.CreateChildRun: 6,
+    rounds.SubmitLarge: 6,
     Json: 6,  # as the initial value of a Register
 }
 

@@ -11,6 +11,7 @@ from consensus.bft.certificate import Verify
 from consensus.bft.messages import Certificate, Phase, digest_of
 from consensus.bft.quorum import Round
 from consensus.machines.composite import Machine, decode_command, decode_result, encode_command
+from consensus.machines.formats import needed_by
 from consensus.machines.rounds import (
     MAX_ROUNDS,
     Command,
@@ -23,6 +24,7 @@ from consensus.machines.rounds import (
     Settle,
     Show,
     Submit,
+    SubmitLarge,
     candidates_each,
 )
 from consensus.machines.values import Refusal
@@ -197,6 +199,17 @@ def test_too_many_candidates_are_refused() -> None:
     held.do(OPEN)
     assert held.rule(submit("v0", *(str(number) for number in range(candidates_each(4) + 1)))) == "limit"
     assert held.rule(submit("v0", "same", "same")) == "limit"
+
+
+def test_only_a_large_submission_takes_large_demos_and_it_needs_a_new_format() -> None:
+    held = RoundHarness()
+    held.do(OPEN)
+    usual = submit("v0", "x" * 20_000)
+    large = SubmitLarge(*msgspec.structs.astuple(usual))
+    assert held.rule(usual) == "signature"
+    assert held.do(large).spoken == 1
+    assert (needed_by(usual), needed_by(large)) == (2, 6)
+    assert held.rule(SubmitLarge(*msgspec.structs.astuple(submit("v1", "x" * 300_000, "y" * 300_000)))) == "limit"
 
 
 def test_candidate_with_an_invalid_trace_is_rejected() -> None:
