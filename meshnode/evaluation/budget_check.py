@@ -20,7 +20,9 @@ log = structlog.get_logger("meshnode.evaluation")
 TIMEOUT_S = 30.0  # includes building the program, which the run then reuses
 
 
-async def inspect_program(mesh: Mesh, program: str, tags: Mapping[str, str]) -> list[dict[str, Any]]:
+async def inspect_program(
+    mesh: Mesh, program: str, tags: Mapping[str, str], state: bytes | None = None
+) -> list[dict[str, Any]]:
     """Have a node of each release and app version build a program and describe it. Never raises MeshError.
 
     A description may have "gaps" (see `budget_gaps`), and "predictors" if it is a DSPy program.
@@ -28,7 +30,7 @@ async def inspect_program(mesh: Mesh, program: str, tags: Mapping[str, str]) -> 
     members = mesh.members()
     nodes = {(one.release, one.app): one.node_id for one in members if can_run(one, program, tags)}
     asked = list(nodes.values()) or ([mesh.me.node_id] if len(members) == 1 else [])
-    return await asyncio.gather(*(_inspect_at(mesh, node_id, program) for node_id in asked))
+    return await asyncio.gather(*(_inspect_at(mesh, node_id, program, state) for node_id in asked))
 
 
 async def budget_gaps(mesh: Mesh, program: str, tags: Mapping[str, str]) -> list[str]:
@@ -43,12 +45,12 @@ async def warn_of_budget_gaps(mesh: Mesh, program: str, tags: Mapping[str, str])
         log.warning(warning)
 
 
-async def _inspect_at(mesh: Mesh, node_id: str, program: str) -> dict[str, Any]:
+async def _inspect_at(mesh: Mesh, node_id: str, program: str, state: bytes | None) -> dict[str, Any]:
     if not any(one.node_id == node_id and one.accepts_apps is not None for one in mesh.members()):
         # Such a release would ignore the option, and run the program.
         return {"gaps": ["an ordinary dspy.LM on a node of an earlier release; see `meshnode members --releases`"]}
     try:
-        task = RunTask(program, pack({}), timeout_s=TIMEOUT_S, options=TaskOptions(finds_budget_gaps=True))
+        task = RunTask(program, pack({}), state=state, timeout_s=TIMEOUT_S, options=TaskOptions(finds_budget_gaps=True))
         reply = await mesh.request(node_id, task, timeout_s=TIMEOUT_S)
         return {} if reply.error is not None else dict(unpack(reply.prediction))
     except (MeshError, TimeoutError) as error:  # the run itself reports a program that cannot start

@@ -11,12 +11,14 @@ from pathlib import Path
 from typing import Any
 
 from consensus.selection.agreement import Proof, check_proof
+from consensus.selection.candidates import fields_of
 from meshnode.core.decode_errors import UNDECODABLE
 from meshnode.core.node_identity import verify
 from meshnode.core.text.json_text import from_json, to_json
 from meshnode.errors import InvalidInput
 from meshnode.programs.adapters import adapter_for
 
+SELECTION = "meshnode_selection"  # in the metadata of a file from `demos select`
 _PROOF_KEYS = frozenset({"mesh_id", "round_id", "validators", "candidates", "certificate"})
 _SELECTION_KEYS = frozenset({"demos", "scores", "digest", "decided"})
 
@@ -24,7 +26,7 @@ _SELECTION_KEYS = frozenset({"demos", "scores", "digest", "decided"})
 def state_as_json(given: Any) -> bytes:
     """Return the state as JSON. Other bytes are not validated. Raises InvalidInput."""
     data = _serialized(given)
-    if b'"certificate"' not in data and b'"decided"' not in data:
+    if b'"certificate"' not in data and b'"decided"' not in data and f'"{SELECTION}"'.encode() not in data:
         return data
     state = _object(data, "the state")
     return to_json({"demos": _selected_demos(state, data)}) if _is_selection(state) else data
@@ -38,14 +40,15 @@ def state_as_object(given: Any) -> Mapping[str, Any]:
 
 
 def _is_selection(state: Mapping[str, Any]) -> bool:
-    return state.keys() >= _PROOF_KEYS or state.keys() >= _SELECTION_KEYS
+    is_marked = isinstance(metadata := state.get("metadata"), Mapping) and SELECTION in metadata and "demos" in state
+    return is_marked or state.keys() >= _PROOF_KEYS or state.keys() >= _SELECTION_KEYS
 
 
 def _selected_demos(selection: Mapping[str, Any], data: bytes) -> Any:
     if "demos" in selection:
         return selection["demos"]
     try:  # earlier releases wrote only the proof
-        return [from_json(one.demo) for one in check_proof(from_json(data, Proof), verify)]
+        return [fields_of(one.demo) for one in check_proof(from_json(data, Proof), verify)]
     except (ValueError, *UNDECODABLE) as error:
         raise InvalidInput(f"the state is an invalid proof of demo selection: {error}") from None
 

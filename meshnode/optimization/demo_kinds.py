@@ -37,10 +37,10 @@ def further_demos(space: Space) -> dict[str, Any]:
     rng = random.Random(0)  # not the strategy's, whose other candidates stay as they are
     if space.retrieves_by:
         distinct = list({to_json(dict(one)): one for one in (*space.demos, *space.examples)}.values())
-        if pool := _within(rng.sample(distinct, len(distinct)), MAX_POOL_BYTES):
+        if pool := fitting(rng.sample(distinct, len(distinct)), MAX_POOL_BYTES):
             found[NEAREST_EXAMPLES] = Retrieval(space.max_demos, list(space.retrieves_by), pool).to_json()
     if space.allows_larger:
-        larger = _within([space.demos[index] for index in space.groups.by_rank()[:LARGER]], MAX_SET_BYTES)
+        larger = fitting([space.demos[index] for index in space.groups.by_rank()[:LARGER]], MAX_SET_BYTES)
         if len(larger) >= 2 * space.max_demos:
             found[LARGER_SET] = rng.sample(larger, len(larger))
     return found
@@ -51,7 +51,8 @@ def affords_larger(base: Trial, budget_usd: float | None) -> bool:
     return budget_usd is None or (1 + LARGER) * (base.cost_usd or 0.0) <= MAX_BUDGET_SHARE * budget_usd
 
 
-def _within(examples: Sequence[Mapping[str, Any]], limit_bytes: int) -> list[dict[str, Any]]:
+def fitting(examples: Sequence[Mapping[str, Any]], limit_bytes: int) -> list[dict[str, Any]]:
+    """Return the examples that fit in so many bytes of JSON, preferring earlier ones."""
     taken = []
     for example in map(dict, examples):
         if (size := len(to_json(example))) <= limit_bytes:

@@ -98,10 +98,17 @@ class NearestIndex:
         found: list[dict[str, Any]] = []
         while ranked and len(found) < self.retrieval.count:
             _, position = heapq.heappop(ranked)
-            one, other = words - self._template, self._words[position] - self._template
-            if 2 * len(one & other) < NEAR_DUPLICATE * (len(one) + len(other)):
+            if self._overlap(words, self._words[position]) < NEAR_DUPLICATE:
                 found.append(self.retrieval.examples[position])
         return found[::-1]
+
+    def similarity(self, one: int, other: int) -> float:
+        """Return the share of their telling words that the examples at two positions have in common."""
+        return self._overlap(self._words[one], self._words[other])
+
+    def _overlap(self, one: set[str], other: set[str]) -> float:
+        one, other = one - self._template, other - self._template
+        return 2 * len(one & other) / (len(one) + len(other)) if one or other else 1.0
 
     def _words_of(self, example: Mapping[str, Any]) -> set[str]:
         texts = _texts([example[name] for name in self.retrieval.inputs if name in example])
@@ -115,11 +122,12 @@ def _texts(value: Any) -> Iterator[str]:
         for part in value.values() if isinstance(value, Mapping) else value:
             yield from _texts(part)
     elif not isinstance(value, str | int | float):
-        if (plain := msgspec.to_builtins(value, enc_hook=_fields_or_text, str_keys=True)) is not None:
+        if (plain := msgspec.to_builtins(value, enc_hook=fields_or_text, str_keys=True)) is not None:
             yield from _texts(plain)
     else:
         yield str(value)
 
 
-def _fields_or_text(value: Any) -> Any:
+def fields_or_text(value: Any) -> Any:
+    """Return the fields of a pydantic model, or the text of any other object; an `enc_hook` for msgspec."""
     return value.model_dump() if hasattr(value, "model_dump") else str(value)

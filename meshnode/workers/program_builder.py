@@ -28,6 +28,7 @@ from meshnode.programs.isolation.program_copies import Built
 from meshnode.programs.nearest_demos import NearestIndex, retrieval_in
 from meshnode.programs.referenced_globals import ReferencedGlobals, names_in
 from meshnode.programs.state_validation import TAKES_NONE, check_keys, variables_of
+from meshnode.programs.tasks.inputs import case_tolerant
 from meshnode.recovery import Reason
 from meshnode.workers.program_lifecycle import ProgramLifecycle, has_life_cycle
 from meshnode.workers.threads import Interrupted
@@ -133,6 +134,7 @@ class Programs:
             "predictors": msgspec.to_builtins(getattr(function, "find_predictors", lambda: None)()),
             "inputs": getattr(function, "find_inputs", lambda: None)(),
             "demos": getattr(function, "find_demos", lambda: None)(),
+            "saved_state": getattr(function, "find_saved_state", lambda: None)(),
             "reflection_prompt": getattr(function, "find_reflection_prompt", lambda: None)() if with_prompt else None,
         }
 
@@ -249,6 +251,8 @@ def _read_state(state: bytes) -> Mapping[str, Any]:
         raise InvalidInput(f"its state is not JSON ({error})") from None
     if not isinstance(values, Mapping):
         raise InvalidInput(f"its state is a {type(values).__name__}, not an object")
+    if isinstance(demos := values.get("demos"), list):  # a program reads their fields as it reads its inputs
+        return {**values, "demos": [case_tolerant(one) if isinstance(one, dict) else one for one in demos]}
     return values
 
 

@@ -15,10 +15,11 @@ from meshnode.cli.common.output import print_json, print_line, print_status, res
 from meshnode.cli.connection.flags import app_option, check_app_flags, mesh_options
 from meshnode.cli.connection.http_client import get, post, post_for_lines
 from meshnode.cli.connection.mesh_connection import MeshConnection
+from meshnode.cli.optimize.selection_file import read_selection
 from meshnode.cli.optimize.selection_report import print_selection, report_selection, round_view
 from meshnode.cli.runs.detached import check_detach, detach_options, submit_detached
 from meshnode.cli.runs.resume_hint import with_resume_hint
-from meshnode.errors import InvalidInput, MeshError, UnknownMethod
+from meshnode.errors import MeshError, UnknownMethod
 
 if TYPE_CHECKING:
     from meshnode.optimization.demos import Selection
@@ -36,7 +37,7 @@ def demos() -> None:
 @data_argument
 @columns_option
 @click.option("-k", "k", type=click.IntRange(1), default=8, help="How many demos to choose [8].")
-@click.option("--metric", default="exact", help="The metric that scores predictions [exact].")
+@click.option("--metric", "metrics", multiple=True, help="The metric that scores predictions [exact].")
 @click.option("--deadline", "deadline_s", metavar="S", type=float, help="The time limit in seconds [none].")
 @budget_option(description="Pause once the selection has spent this much on models.")
 @click.option("--random-seed", "seed", metavar="N", type=int, help="The seed of all random choices [0].")
@@ -47,7 +48,7 @@ def demos() -> None:
     help="Set this share of DATA aside for the held-out score; 0 for none [0.25].",
 )
 @click.option("--resume", "run", metavar="RUN", help="Resume a selection that was stopped.")
-@click.option("--out", type=FILE, help="Write the demos and their proof to this file, which works as --state.")
+@click.option("--out", type=FILE, help="Write the demos and their proof to this file, for DSPy's load or --state.")
 @click.option("--dry-run", is_flag=True, help="Only estimate the number of program runs.")
 @detach_options
 @app_option("Take this folder to the hosts, and run this app there. The selection then survives any one host.")
@@ -57,7 +58,7 @@ def select(
     program: str,
     data: tuple[str, ...],
     columns: tuple[str, ...],
-    metric: str,
+    metrics: tuple[str, ...],
     out: Path | None,
     dry_run: bool,
     detach: bool,
@@ -72,7 +73,12 @@ def select(
     """
     from meshnode.cli.common.output_files import check_outputs
     from meshnode.cli.evaluate.clients import program_client
+    from meshnode.evaluation.table_export import plain
+    from meshnode.optimization.demos.request import sampled
 
+    metric, *others = metrics or ("exact",)
+    if others:
+        print_status(f"warning: a selection uses only the first metric, {metric}")
     check_app_flags(node)
     check_detach(detach, {"--resume": settings["run"], "--out": out}, notify)
     if node.app is not None and settings["run"] is not None:
@@ -80,7 +86,12 @@ def select(
     options = {name: value for name, value in settings.items() if value is not None}  # earlier releases know fewer
     given = precheck_files(data, columns, metric)
     check_outputs({"--out": out}, given.paths)
-    train = list(given.examples)
+    examples = [plain(one) for one in given.examples]
+    train = list(sampled(examples, options.get("seed", 0)))
+    if len(train) < len(examples):
+        print_status(
+            f"the data is large, so the selection uses a random {len(train):,} of its {len(examples):,} examples"
+        )
     if estimate := _estimate(program, len(train), options, node):
         runs, most = estimate["runs"], estimate["runs_if_scores_vary"]
         print_status(
@@ -124,7 +135,7 @@ def show(file: Path, as_json: bool) -> None:
 
     Lists the demos, scores, proposers and validators; --json adds the source runs. An invalid proof is rejected.
     """
-    print_selection(_plain(_load_proof(file)), as_json=as_json)
+    print_selection(_plain(read_selection(file)), as_json=as_json)
 
 
 @demos.command()
@@ -134,7 +145,7 @@ def verify(file: Path) -> None:
 
     Exit 1, with the reason, if it is invalid.
     """
-    chosen = _load_proof(file)
+    chosen = read_selection(file)
     assert chosen.proof is not None, "a selection loaded from a proof must have that proof"
     signers = len(chosen.proof.certificate.signatures)
     runs = sum(bool(trace) for trace in chosen.traces)
@@ -180,23 +191,6 @@ def _estimate(program: str, examples: int, options: dict[str, Any], node: MeshCo
         return {}
     runs = partial(estimated_runs, examples, nodes, options["k"], test_share=options.get("test_share", TEST_SHARE))
     return {"runs": runs(), "runs_if_scores_vary": runs(scores_vary=True), "nodes": nodes}
-
-
-def _load_proof(file: Path) -> Selection:
-    import msgspec
-
-    from consensus.selection.agreement import Proof
-    from meshnode.optimization.demos import of_proof
-
-    content = file.read_bytes()
-    try:
-        proof = msgspec.json.decode(content, type=Proof)
-    except (msgspec.DecodeError, UnicodeDecodeError) as error:
-        raise InvalidInput(f"{file} is not a proof: {error}") from None
-    chosen = of_proof(proof)
-    if msgspec.json.decode(content).get("demos", chosen.demos) != chosen.demos:
-        raise InvalidInput(f"the demos in {file} differ from those that its proof selects")
-    return chosen
 
 
 def _plain(chosen: Selection) -> dict[str, Any]:

@@ -4,15 +4,18 @@ from __future__ import annotations
 
 import json
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from meshnode.cli.common.output import print_json, print_pairs, print_status, print_table
+from meshnode.cli.common.output import print_json, print_line, print_pairs, print_status, print_table
 from meshnode.cli.optimize.report import held_out_pairs
+from meshnode.cli.optimize.selection_file import write_selection
 from meshnode.core.text.terminal_escaping import visible
 from meshnode.errors import MeshError
+
+MAX_DEMO_CHARS = 400  # in the table; --json and the file have whole demos
 
 
 @contextmanager
@@ -48,30 +51,40 @@ def round_view(program: str) -> Iterator[Callable[[dict[str, Any]], None]]:
 
 def report_selection(found: dict[str, Any], out: Path | None, *, as_json: bool) -> None:
     """Write the demos and their proof to `out`, and print them with their warnings. Raises MeshError without demos."""
-    from meshnode.cli.common.output_files import write_result
-
+    loadable = None
     try:
         if out is not None and found["demos"]:
-            write_result(out, json.dumps({"demos": found["demos"], **(found["proof"] or {})}) + "\n")
+            loadable = write_selection(found, out)
     finally:  # a file that cannot be written must not lose the result
         print_selection(found, as_json=as_json)
     if warning := found.get("warning"):
         print_status(f"warning: {warning}")
     if not found["demos"]:
-        raise MeshError("no demo was selected; check that each example is under 16 KiB, or raise --deadline")
+        raise MeshError("no demo was selected; give more examples, or raise --deadline")
     if found["proof"] is None:
         print_status(f"warning: NOT AGREED BY THE MESH; one node selected these demos, because {found['reason']}")
         if out is not None:
             print_status(f"{out} has the demos but no proof")
+    if loadable is not None:
+        print_status(f"load the demos in DSPy with: program.load({json.dumps(str(loadable), ensure_ascii=False)})")
 
 
 def print_selection(found: dict[str, Any], *, as_json: bool) -> None:
     """Print a `Selection`, given as its JSON."""
     from meshnode.cli.runs.rows import format_spend
 
+    if (tested := found.get("held_out")) and tested["difference"] < 0:
+        (print_status if as_json else print_line)(
+            f"The program scores better without demos: {tested['base_score']:.2f}, against {tested['score']:.2f} with "
+            f"them, on {tested['examples']} held-out examples."
+        )
     if as_json:
         print_json(found)
         return
+
+    def names(node_ids: Iterable[str]) -> str:
+        return ", ".join(found.get("hosts", {}).get(one, one[:12]) for one in node_ids)
+
     pairs = {"decided": found["decided"], "digest": found["digest"]}
     if tolerance := found.get("fault_tolerance"):
         pairs["tolerance"] = tolerance + (
@@ -80,7 +93,7 @@ def print_selection(found: dict[str, Any], *, as_json: bool) -> None:
     if found["reason"]:
         pairs["reason"] = found["reason"]
     if found["proof"] is not None:
-        pairs["validators"] = ", ".join(node_id[:12] for node_id in found["proof"]["validators"])
+        pairs["validators"] = names(found["proof"]["validators"])
     if found.get("held_out"):
         pairs |= held_out_pairs(found["held_out"], 1, "{:.2f} without demos")
     elif found.get("run"):
@@ -90,8 +103,10 @@ def print_selection(found: dict[str, Any], *, as_json: bool) -> None:
     rows = zip(found["scores"], found["proposers"], found["traces"], found["demos"], strict=True)
     print_table(
         ("#score", "by", "#steps", "demo"),
-        (
-            (f"{score:.3f}", " ".join(one[:12] for one in by), str(len(trace)), json.dumps(demo, ensure_ascii=False))
-            for score, by, trace, demo in rows
-        ),
+        ((f"{100 * score:.2f}", names(by), str(len(trace)), _excerpt(demo)) for score, by, trace, demo in rows),
     )
+
+
+def _excerpt(demo: dict[str, Any]) -> str:
+    text, half = json.dumps(demo, ensure_ascii=False), MAX_DEMO_CHARS // 2
+    return text if len(text) <= MAX_DEMO_CHARS else f"{text[:half]} … {text[-half:]}"

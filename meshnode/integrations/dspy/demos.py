@@ -4,10 +4,10 @@ Besides its predictors, a state may contain:
 
     "demos": […]            {predictor: {field: value}} for specific predictors, or a flat {field: value}
                             for all of them, as in DSPy's optimizers
-    "mesh.bootstrap": {…}   makes each run one attempt of `dspy.BootstrapFewShot`: a teacher with labeled
-                            examples, the metric with its trace, and one demo per traced predictor
+    "mesh.bootstrap": {…}   makes each run a teacher's: it sees labeled examples, and returns a demo for each predictor
 
-Complex demo values (a pydantic model, a date) are encoded as a string: "\\0" followed by the codec's JSON.
+Selected demos hold plain JSON, as DSPy's `save` writes it. In examples to retrieve, and in the selections of releases
+up to 0.5, a complex value (a pydantic model, a date) is a string: "\\0" followed by the codec's JSON.
 """
 
 from __future__ import annotations
@@ -15,28 +15,31 @@ from __future__ import annotations
 import contextlib
 import inspect
 import json
-from collections.abc import Callable, Mapping, Sequence
-from typing import Any
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Any, TypeAlias
 
 import dspy
 import msgspec
+from pydantic_core import to_jsonable_python
 
 from meshnode.errors import InvalidInput
 from meshnode.evaluation import metrics
-from meshnode.integrations.dspy import internals
+from meshnode.evaluation.metrics.results import measure
 from meshnode.integrations.dspy.codec import Classes, NotSerializable, decode, encode
 from meshnode.integrations.dspy.structure import named_predictors
+from meshnode.optimization.demos.dspy_state import AUGMENTED, CODED, demos_by_predictor, has_parts
 from meshnode.optimization.demos.round_spec import BOOTSTRAP, BOOTSTRAPPED, SCORED, TRACED
 
 _PLAIN = (str, int, float, bool, type(None))
-_CODED = "\0"
+
+#: One call of a predictor: its name (None if it is frozen, or made at run time), its inputs and its outputs.
+Step: TypeAlias = tuple[str | None, Mapping[str, Any], Mapping[str, Any]]
 
 
 class BootstrapOptions(msgspec.Struct, frozen=True):
-    """Bootstrap options: the metric's name, DSPy's metric_threshold, and the teacher's labeled examples."""
+    """Bootstrap options: the metric's name, and the teacher's labeled examples."""
 
     metric: str
-    threshold: float | None
     labelled: list[dict[str, Any]]
 
 
@@ -61,28 +64,40 @@ def take(data: bytes) -> tuple[bytes, list[Any] | None, BootstrapOptions | None]
 
 
 def show(module: Any, demos: Sequence[Any], classes: Classes) -> None:
-    """Replace the demos of a program's predictors, bootstrapped ones first. Raises InvalidInput."""
+    """Replace the demos of a program's predictors. Raises InvalidInput.
+
+    As in DSPy's optimizers and `load`, a compiled submodule keeps its own, unless a demo names it or there is no other.
+    """
     predictors = named_predictors(module)
-    shown: dict[str, list[Any]] = {name: [] for name in predictors}
-    plain: list[Any] = []
+    fields = {name for one in predictors.values() for name in one.signature.fields}
+    changed = {name for name, _ in module.named_predictors()} or set(predictors)
     for demo in demos:
         if not isinstance(demo, dict) or not demo:
             raise InvalidInput("a demo must be an object of fields, or map predictor names to such objects")
-        if all(isinstance(part, dict) for part in demo.values()):
+        if has_parts(demo, predictors) or (has_parts(demo, demo) and fields.isdisjoint(demo)):
             if unknown := sorted(demo.keys() - predictors.keys()):
                 raise InvalidInput(f"a demo refers to unknown predictors: {', '.join(unknown)[:200]}")
-            for name, fields in demo.items():
-                shown[name].append(dspy.Example(augmented=True, **decode_fields(fields, classes)))
-        else:
-            plain.append(dspy.Example(**decode_fields(demo, classes)))
-    for name, predictor in predictors.items():
-        predictor.demos = [*shown[name], *plain]
+            changed.update(demo)
+    for name, shown in demos_by_predictor(demos, predictors).items():
+        if name in changed:
+            predictors[name].demos = [dspy.Example(decode_fields(one, classes)) for one in shown]
+
+
+def steps_of(module: Any, trace: Iterable[Any]) -> list[Step]:
+    """Return the steps in DSPy's trace of a module's run."""
+    names = {id(predictor): name for name, predictor in module.named_predictors()}
+    return [(names.get(id(predictor)), inputs, outputs) for predictor, inputs, outputs in trace]
+
+
+def demos_of(steps: Iterable[Step]) -> dict[str, dict[str, Any]]:
+    """Return the demos that a run makes, by predictor: the fields of its last call."""
+    return {name: {**inputs, **outputs} for name, inputs, outputs in steps if name is not None}
 
 
 class BootstrappedProgram:
-    """Wraps a program so that each call is one bootstrap attempt.
+    """Wraps a program so that each call is a teacher's run. The caller judges its score.
 
-    `(example's fields) -> {BOOTSTRAPPED: demo, TRACED: the run's steps, SCORED: its score}`, or `{BOOTSTRAPPED: None}`.
+    `(example's fields) -> {BOOTSTRAPPED: demo, TRACED: the run's steps, SCORED: its score}`.
     """
 
     def __init__(
@@ -92,77 +107,49 @@ class BootstrappedProgram:
         own_metrics: Mapping[str, Callable[..., Any]],
         inputs_of: Callable[[Mapping[str, Any]], Mapping[str, Any]],
         context: Callable[[], Any],
-        classes: Classes,
     ) -> None:
-        self._prepare, self._map_predictors, self._try_one = internals.use(internals.ONE_EXAMPLE)
         self._module = module
         self._options = wanted
         self._metric = _with_trace(metrics.find(wanted.metric, own_metrics))
         self._inputs_of = inputs_of
         self._context = context
-        self._classes = classes
-        labeled = [self._example(fields) for fields in wanted.labelled]
-        self._teacher = dspy.LabeledFewShot(k=len(labeled)).compile(module, trainset=labeled) if labeled else module
 
-    def __call__(self, inputs: Mapping[str, Any]) -> dict[str, Any]:
-        """Run one attempt. Errors from the program or metric propagate."""
-        run: list[Any] = []
-        scores: list[float] = []
-
-        def metric(example: Any, prediction: Any, trace: Any = None) -> Any:
-            run[:] = trace or ()
-            result = self._metric(example, prediction, trace)
-            with contextlib.suppress(TypeError, ValueError):  # DSPy accepts any truthy value
-                scores.append(float(result))
-            return result
-
-        optimizer: Any = dspy.BootstrapFewShot(
-            metric=metric, metric_threshold=self._options.threshold, max_labeled_demos=0, max_errors=1
-        )
+    def __call__(self, example: Mapping[str, Any]) -> dict[str, Any]:
+        """Run the teacher, which the call may change. Errors from the program or metric propagate."""
+        inputs = self._inputs_of(example)
+        if self._options.labelled:  # without its own example, or it would copy the answer
+            others = [one for one in self._options.labelled if self._inputs_of(one) != _as_saved(inputs)]
+            show(self._module, others, {})
         with self._context():
-            # Perform the steps of the optimizer's `compile` for one example, without its progress bar.
-            self._prepare(optimizer, self._module, self._teacher)
-            self._map_predictors(optimizer)
-            optimizer.name2traces = {name: [] for name in optimizer.name2predictor}
-            succeeded = self._try_one(optimizer, self._example(inputs))
-        if not succeeded:
-            return {BOOTSTRAPPED: None}
-        made = {name: demos[0] for name, demos in optimizer.name2traces.items() if demos}
-        if not made:
-            return {BOOTSTRAPPED: None}
-        steps = [
-            {
-                "predictor": optimizer.predictor2name[id(one)],
-                "inputs": self._plain(given),
-                "outputs": self._plain(outputs),
-            }
-            for one, given, outputs in run
-            if id(one) in optimizer.predictor2name  # predictors created at run time have no name
-        ]
-        demo = {name: self._plain(fields) for name, fields in made.items()}
-        return {BOOTSTRAPPED: demo, TRACED: steps, SCORED: scores[-1] if scores else 1.0}
+            prediction = self._module(**inputs)
+            trace = list(dspy.settings.trace)
+            fields = prediction.toDict() if isinstance(prediction, dspy.Example) else prediction
+            score, _ = measure({"metric": lambda *pair: self._metric(*pair, trace)}, example, fields)
+        steps = [(name, _as_saved(given), _as_saved(made)) for name, given, made in steps_of(self._module, trace)]
+        traced = [{"predictor": name, "inputs": given, "outputs": made} for name, given, made in steps if name]
+        return {BOOTSTRAPPED: demos_of(steps) or None, TRACED: traced, SCORED: score}
 
-    def _example(self, fields: Mapping[str, Any]) -> Any:
-        return dspy.Example(**fields).with_inputs(*self._inputs_of(fields))
 
-    def _plain(self, demo: Any) -> dict[str, Any]:
-        return encode_fields(demo, self._classes)
+def _as_saved(fields: Mapping[str, Any]) -> dict[str, Any]:
+    """Return fields as the JSON values that DSPy's adapters show for them."""
+    saved: dict[str, Any] = to_jsonable_python(dict(fields), by_alias=False, fallback=str)
+    return saved
 
 
 def encode_fields(demo: Any, classes: Classes) -> dict[str, Any]:
     """Return a demo's fields as JSON values. Raises InvalidInput."""
-    return {name: _encode_value(value, classes) for name, value in demo.items() if name != "augmented"}
+    return {name: _encode_value(value, classes) for name, value in demo.items() if name != AUGMENTED}
 
 
 def _encode_value(value: Any, classes: Classes) -> Any:
     if type(value) is dspy.Reasoning:  # from ChainOfThought since DSPy 3.5; a string is enough for a demo
         value = value.content
-    if type(value) in _PLAIN and not (isinstance(value, str) and value.startswith(_CODED)):
+    if type(value) in _PLAIN and not (isinstance(value, str) and value.startswith(CODED)):
         return value
     if type(value) is list and all(type(item) in _PLAIN for item in value):
         return value
     try:
-        return _CODED + json.dumps(encode(value, classes, json=True))
+        return CODED + json.dumps(encode(value, classes, json=True))
     except NotSerializable as error:
         raise InvalidInput(f"a demo holds {error}, which is not serializable") from None
 
@@ -173,10 +160,10 @@ def decode_fields(written: Mapping[str, Any], classes: Classes) -> dict[str, Any
 
 
 def _read(value: Any, classes: Classes) -> Any:
-    if not isinstance(value, str) or not value.startswith(_CODED):
+    if not isinstance(value, str) or not value.startswith(CODED):
         return value
     try:
-        return decode(json.loads(value[len(_CODED) :]), classes)
+        return decode(json.loads(value[len(CODED) :]), classes)
     except (ValueError, RecursionError) as error:
         raise InvalidInput(f"a demo's field can't be read ({error})") from None
 

@@ -45,15 +45,7 @@ AHEAD = Feature(
     "concurrent bootstrapping in mesh.BootstrapFewShot",
     ("dspy:BootstrapFewShot._bootstrap", "dspy:BootstrapFewShot._bootstrap_one_example"),
 )
-ONE_EXAMPLE = Feature(
-    "mesh.DemoConsensus",
-    (
-        "dspy:BootstrapFewShot._prepare_student_and_teacher",
-        "dspy:BootstrapFewShot._prepare_predictor_mappings",
-        "dspy:BootstrapFewShot._bootstrap_one_example",
-    ),
-)
-FEATURES = (SHARED_CACHE, USAGE, AHEAD, ONE_EXAMPLE)
+FEATURES = (SHARED_CACHE, USAGE, AHEAD)
 # Without these, DSPy itself cannot call a model or a callback.
 CALLBACKS = Feature("callbacks on remote programs", ("dspy.utils.callback:ACTIVE_CALL_ID", "dspy._vendor.lm15:serde"))
 METERING = Feature("metering of ordinary models", (f"{EXECUTION}:_attempt", f"{EXECUTION}:_aattempt"))

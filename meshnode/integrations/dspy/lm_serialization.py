@@ -22,6 +22,8 @@ CONNECTION = {
     "api_key", "api_base", "base_url", "headers", "extra_headers", "timeout", "api_version", "azure_ad_token_provider",
     "organization", "project", "extra_query", "custom_llm_provider",
 }  # fmt: skip
+#: The keys of a saved model that may leave its node.
+SAVED_MODEL_KEYS = SAMPLING | {"model", "model_type", "cache", "num_retries"}
 _CHAT_TYPES = {"chat", "auto"}
 _ADAPTERS = {kind.__name__: kind for kind in (dspy.ChatAdapter, dspy.JSONAdapter, dspy.XMLAdapter)}
 

@@ -70,9 +70,13 @@ class WithNearestDemos(dspy.Module):
 def load(program: Any, path: str | os.PathLike[str], **options: Any) -> Any:
     """Return a copy of a program in the state that the `save` of a result of `Optimize` has written as JSON.
 
-    Unlike DSPy's `load`, whose options it takes, it also reads the result of `retrieve=True`. Raises InvalidInput.
+    Unlike DSPy's `load`, whose options it takes, it also reads the result of `retrieve=True`, and the file that
+    `meshnode demos select` has written in any release. Raises InvalidInput.
     """
     state, loaded = state_as_object(path), program.deepcopy()
+    if state.keys() == {"demos"} and isinstance(state["demos"], list):
+        demos.show(loaded, state["demos"], classes_of(loaded))
+        return loaded
     if (retrieval := retrieval_in(state)) is not None:
         if PROGRAM not in state:
             raise InvalidInput(f"{path} was not saved by a DSPy program; apply it with mesh.remote(NAME, PATH)")

@@ -31,6 +31,7 @@ from meshnode.evaluation.metrics.results import measure
 from meshnode.evaluation.results import Spent
 from meshnode.evaluation.scheduler.messages import RunTask, TaskError, TaskReply
 from meshnode.integrations.dspy import internals
+from meshnode.integrations.dspy.demos import demos_of, steps_of
 from meshnode.integrations.dspy.nearest import WithNearestDemos
 from meshnode.integrations.dspy.recording import MetricsUsageTracker
 from meshnode.integrations.dspy.structure import named_predictors
@@ -193,8 +194,7 @@ class ScriptProgram:
                 prediction = module(**example.inputs())
             reply = replace(reply, prediction=pack({TRACE: key}), account=Account(tally.take()))  # without a judge
             run = self._runs[key] = {"example": example, "prediction": prediction, "score": 0.0}
-            names = {id(predictor): name for name, predictor in module.named_predictors()}
-            run["steps"] = [(names.get(id(one)), inputs, outputs) for one, inputs, outputs in trace]
+            run["steps"] = steps_of(module, trace)
             run["trace"] = trace if options.traced else []  # it holds the copy of the module
             score, details = measure({"metric": self._scored}, example, prediction)
             run |= {"score": score, "feedback": details.feedback if details else ""}
@@ -219,8 +219,8 @@ class ScriptProgram:
         """Return a labeled example, or a teacher's last call of this predictor, if it made one."""
         if TRACE not in demo:
             return self._examples[demo[ROW]]
-        calls = [(inputs, outputs) for name, inputs, outputs in self._runs[demo[TRACE]]["steps"] if name == predictor]
-        return dspy.Example({"augmented": True, **calls[-1][0], **calls[-1][1]}) if calls else None
+        fields = demos_of(self._runs[demo[TRACE]]["steps"]).get(predictor)
+        return None if fields is None else dspy.Example({"augmented": True, **fields})
 
     def _reflect(self, task: RunTask, tally: usage.Tally) -> TaskReply:
         wanted = unpack(task.example)

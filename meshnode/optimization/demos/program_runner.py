@@ -1,8 +1,7 @@
 """Generates and scores demo candidates on this node's workers.
 
 A candidate is an example plus the program's outputs if the metric accepted them, or otherwise the bare example. For a
-DSPy program, BootstrapFewShot builds one from each example's trace, with a demo per predictor
-(`meshnode.integrations.dspy.demos`).
+DSPy program, it has each predictor's last call (`meshnode.integrations.dspy.demos`).
 """
 
 from __future__ import annotations
@@ -14,7 +13,7 @@ from typing import Any, NamedTuple, TypeAlias
 
 import msgspec
 
-from consensus.selection.candidates import Merged, demo_error
+from consensus.selection.candidates import MAX_DEMO_BYTES, MAX_LARGE_DEMO_BYTES, Merged, demo_error, fields_of
 from consensus.selection.choice import Chooser
 from consensus.selection.ranking import MAX_SCORE, Ranked
 from meshnode.core.text.redaction import hide_in_text
@@ -26,8 +25,10 @@ from meshnode.evaluation.outages import summarize
 from meshnode.evaluation.results import Row
 from meshnode.evaluation.scheduler.node_tracker import Distributed
 from meshnode.mesh import Mesh
+from meshnode.optimization.demo_kinds import MAX_SET_BYTES, fitting
+from meshnode.optimization.demos.dspy_state import AUGMENTED, BARE, CODED
 from meshnode.optimization.demos.estimate import search_budget
-from meshnode.optimization.demos.provenance import encode_demo
+from meshnode.optimization.demos.provenance import demo_json, encode_demo
 from meshnode.optimization.demos.round_data import RoundData
 from meshnode.optimization.demos.round_evaluations import Call, RoundEvaluations
 from meshnode.optimization.demos.round_spec import BOOTSTRAP, BOOTSTRAPPED, SCORED, THRESHOLD, TRACED, RoundSpec
@@ -105,12 +106,13 @@ class CandidateRunner:
         scores, threshold = [one.score for one in attempts if one is not None], self._task.threshold
         if threshold == THRESHOLD and not all(0 <= score <= 1 for score in scores):
             threshold = demo_threshold(scores, ())  # the default presumes scores from 0 to 1
+        encode, limit = (encode_demo, MAX_LARGE_DEMO_BYTES) if self._task.is_upgraded else (demo_json, MAX_DEMO_BYTES)
         found = []
         for example, run in zip(examples, attempts, strict=True):
-            forms = [(encode_demo(example), LABELED)]
+            forms = [(encode(example), LABELED)]
             if run is not None and (bool(run.score) if threshold is None else run.score >= threshold):
-                forms.insert(0, (encode_demo(run.demo), trace_of(run.steps)))
-            found += [pair for pair in forms if demo_error(pair[0]) is None][:1]
+                forms.insert(0, (encode(run.demo), trace_of(run.steps)))
+            found += [pair for pair in forms if demo_error(pair[0], limit) is None][:1]
         return list(dict.fromkeys(found))
 
     async def rank(
@@ -122,7 +124,7 @@ class CandidateRunner:
         """
         data, budget = self.data, search_budget(self.data.size, nodes, self._task.runs)
         if not (groups := await asyncio.to_thread(data.groups_of, merged)):
-            raise InvalidInput("no example can be a demo; each must be under 16 KiB, and nest at most one object")
+            raise InvalidInput("no example can be a demo; shorten the examples, and upgrade all nodes")
         search = SequenceSearch(chooser, groups, data.k, len(data.scored), budget, self._task.seed)
 
         def record(run: Run, outcome: Outcome) -> None:
@@ -148,7 +150,7 @@ class CandidateRunner:
         if self._is_closed:
             raise Closed("this node has stopped scoring")
         states = {
-            demos: self.evaluations.state({"demos": [msgspec.json.decode(merged[one].demo) for one in demos]})
+            demos: self.evaluations.state({"demos": [fields_of(merged[one].demo) for one in demos]})
             for demos in {run.demos for run in runs}
         }
         calls = [Call.of(self.data.scored[run.example], states[run.demos]) for run in runs]
@@ -181,9 +183,15 @@ class CandidateRunner:
             runs = [run for position, run in enumerate(runs) if position not in found]
 
     async def _attempts(self, examples: Sequence[Mapping[str, Any]], until: float) -> list[_Attempt | None]:
-        """Run the program on examples. None: the run failed, was rejected by DSPy, or did not end in time."""
+        """Run the program on examples. None: the run failed, or did not end in time."""
         task, evaluations = self._task, self.evaluations
-        wanted = {"metric": task.metric, "threshold": task.threshold, "labelled": self.data.sources[: task.labelled]}
+        labeled = [fields_of(encode_demo(one)) for one in self.data.sources[: task.labelled]]
+        # Only workers of earlier releases read the threshold.
+        wanted = {
+            "metric": task.metric,
+            "threshold": task.threshold,
+            "labelled": fitting(labeled, MAX_SET_BYTES) or labeled[:1],
+        }
         teacher = evaluations.state({"demos": evaluations.base.get("demos", []), BOOTSTRAP: wanted})
         probes = GoodExamples()  # a copy, because the teacher's runs cannot be repeated with a metric
         probes.extend(evaluations.settings.good_examples or ())
@@ -202,16 +210,29 @@ class CandidateRunner:
         if first is not None and BOOTSTRAPPED in first.prediction:
             made: list[Any] = [row.prediction if row else {} for row in await run(examples, teacher, NO_METRIC)]
             return [
-                _Attempt(one.get(SCORED, 1.0), one[BOOTSTRAPPED], one.get(TRACED, ()))
+                _Attempt(one.get(SCORED, 1.0), self._as_proposed(one[BOOTSTRAPPED]), one.get(TRACED, ()))
                 if one.get(BOOTSTRAPPED)
                 else None
                 for one in made
             ]
         return list(map(_plain_attempt, examples, await run(examples, evaluations.state({}), task.metric)))
 
+    def _as_proposed(self, demo: Mapping[str, Any]) -> Mapping[str, Any]:
+        """Return the demo of a DSPy program's run in the form that this round's validators and DSPy read."""
+        if not self._task.is_upgraded:
+            return {name: {field: _coded(value) for field, value in part.items()} for name, part in demo.items()}
+        # A bare predictor reads the file's top-level demos, and needs them flat.
+        return {AUGMENTED: True, **demo[BARE]} if demo.keys() == {BARE} and self._task.predictors else demo
+
     def _failure(self, error: TaskError | None) -> RemoteError:
         cause = f": {hide_in_text(summarize(error))}" if error else ""
         return RemoteError(f"every run of {self._task.program!r} failed, so no demo was scored{cause}")
+
+
+def _coded(value: Any) -> Any:
+    """Return a value in the form of release 0.5, which accepts no nested ones."""
+    parts = value if isinstance(value, list) else [value]
+    return CODED + msgspec.json.encode(value).decode() if any(isinstance(one, dict | list) for one in parts) else value
 
 
 def _plain_attempt(example: Mapping[str, Any], row: Row | None) -> _Attempt | None:

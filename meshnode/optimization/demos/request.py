@@ -2,7 +2,10 @@
 
 import asyncio
 import contextlib
+import json
+import random
 from collections.abc import Callable, Mapping, Sequence
+from itertools import islice
 from typing import Annotated, Any, TypedDict
 
 import msgspec
@@ -10,7 +13,8 @@ import structlog
 
 from consensus.selection.agreement import Rules
 from consensus.selection.choice import Weights
-from meshnode.core.text.json_text import to_common_json
+from meshnode.core.text.json_text import from_json, to_common_json
+from meshnode.core.text.suggestions import other_case
 from meshnode.errors import InvalidInput
 from meshnode.evaluation.budget_check import inspect_program
 from meshnode.evaluation.options import (
@@ -33,13 +37,18 @@ from meshnode.mesh import Mesh
 from meshnode.optimization.data_split import find_inputs
 from meshnode.optimization.demos.estimate import TEST_SHARE
 from meshnode.optimization.demos.progress import RoundProgress
-from meshnode.optimization.demos.round_spec import MAX_DEADLINE_S, RUNS, THRESHOLD
+from meshnode.optimization.demos.provenance import demo_json
+from meshnode.optimization.demos.round_data import can_be_demo
+from meshnode.optimization.demos.round_spec import MAX_DATA_BYTES, MAX_DEADLINE_S, MAX_EXAMPLE_BYTES, RUNS, THRESHOLD
 from meshnode.optimization.request import INPUTS, examples_digest
+from meshnode.programs.adapters import Predictor
+from meshnode.programs.state_validation import split_model
 from meshnode.storage.runs import NAME, Runs
 
 log = structlog.get_logger("meshnode.demos")
 
 KIND = "selection"
+COLUMNS = "columns"  # in a run's settings: the program's name for each column in another letter case
 INSPECTION_PART = 0.1  # of a deadline, at most
 
 _SHARE = Rule(lambda given: isinstance(given, int | float) and 0 <= given < 0.5, "a share from 0 to below 0.5")
@@ -127,22 +136,65 @@ def selection_request(program: str, options: Mapping[str, Any]) -> SelectionRequ
     return request
 
 
+class Description(msgspec.Struct, frozen=True):
+    """A program, as its workers describe it; see `Programs.describe`. Only a DSPy program has the optional fields."""
+
+    is_known: bool = False
+    inputs: tuple[str, ...] | None = None
+    predictors: tuple[Predictor, ...] | None = None
+    saved_state: dict[str, Any] | None = None
+    gaps: tuple[str, ...] = ()
+
+
+async def describe_program(mesh: Mesh, program: str, request: SelectionRequest) -> Description:
+    """Inspect the program in its initial state. The description is empty if no node responds in time."""
+    found: list[dict[str, Any]] = []
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(INSPECTION_PART * (request.deadline_s or MAX_DEADLINE_S)):
+            found = await inspect_program(mesh, program, request.tags, split_model(request.state or None)[0])
+    known = {name: value for one in found for name, value in one.items() if value}
+    gaps = sorted({gap for one in found for gap in one.get("gaps", ())})
+    return msgspec.convert(known | {"gaps": gaps, "is_known": any(found)}, Description)
+
+
 async def prepare(
-    mesh: Mesh, program: str, examples: Sequence[Mapping[str, Any]], request: SelectionRequest
+    mesh: Mesh,
+    program: str,
+    examples: Sequence[Mapping[str, Any]],
+    request: SelectionRequest,
+    described: Description | None = None,
 ) -> PreparedRun:
     """Find out which fields the program takes, and return the run's settings. Raises InvalidInput."""
     if not examples:
         raise InvalidInput("the training set is empty; give at least one example")
+    if len(list(islice(filter(can_be_demo, examples), request.k))) < min(request.k, len(examples)):
+        limit = f"{MAX_EXAMPLE_BYTES >> 10} KiB"
+        raise InvalidInput(f"too few examples are small enough to be demos; shorten them to at most {limit} as JSON")
     identity = run_settings(request.metric, request.state or None)
     identity |= {name: getattr(request, name) for name in ("k", "seed", "test_share")}
     identity["train"] = examples_digest(examples)
-    described: list[dict[str, Any]] = []
-    if request.run is None:  # a resumed run has its inputs
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(INSPECTION_PART * (request.deadline_s or MAX_DEADLINE_S)):
-                described = await inspect_program(mesh, program, request.tags)
-    inputs = find_inputs(examples, next((one["inputs"] for one in described if one.get("inputs")), None), None)
-    if request.budget_usd is not None:
-        for gap in dict.fromkeys(gap for one in described for gap in one.get("gaps", ())):
-            log.warning(f"the budget cannot cover {gap}")
-    return PreparedRun(KIND, program, identity, {NAME: request.name, INPUTS: list(inputs.names)})
+    described = described or await describe_program(mesh, program, request)
+    names = {*(described.inputs or ()), *(name for one in described.predictors or () for name in one.outputs)}
+    fields = {name for one in examples for name in one}
+    columns = {column: name for name in sorted(names - fields) if (column := other_case(name, fields - names))}
+    inputs = find_inputs(renamed(examples, columns), described.inputs, None)
+    for gap in described.gaps if request.budget_usd is not None and request.run is None else ():
+        log.warning(f"the budget cannot cover {gap}")
+    details = {NAME: request.name, INPUTS: list(inputs.names), COLUMNS: columns or None}
+    return PreparedRun(KIND, program, identity, details)
+
+
+def renamed(examples: Sequence[Mapping[str, Any]], columns: Mapping[str, str]) -> list[dict[str, Any]]:
+    """Return the examples with the program's names for these columns, because DSPy matches a demo's fields exactly."""
+    return [{columns.get(name, name): value for name, value in one.items()} for one in examples]
+
+
+def sampled(examples: Sequence[Mapping[str, Any]], seed: int) -> Sequence[Mapping[str, Any]]:
+    """Return the examples, or a random sample of them if they do not fit in one message."""
+    sizes = [len(json.dumps(from_json(demo_json(one)))) + 2 for one in examples]
+    order, left, taken = random.Random(seed).sample(range(len(sizes)), len(sizes)), MAX_DATA_BYTES, []
+    for index in order:
+        if sizes[index] <= left:
+            taken.append(index)
+            left -= sizes[index]
+    return [examples[index] for index in sorted(taken)]

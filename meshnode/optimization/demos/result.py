@@ -8,6 +8,7 @@ import msgspec
 
 from consensus.bft.quorum import Round
 from consensus.selection.agreement import Proof, check_proof
+from consensus.selection.candidates import fields_of
 from consensus.selection.choice import Chosen, result_digest
 from consensus.selection.scores import SCALE
 from meshnode.core.node_identity import node_id_of, verify
@@ -31,6 +32,7 @@ class Selection(msgspec.Struct, frozen=True, kw_only=True):
     The proof does not cover these. warning: what has weakened the result, such as a short deadline.
     held_out: the scores with and without the demos on examples that the search never saw; None if there were too few.
     run: the id of the stored run. spent: on models; None without a request, or if a session or job paid.
+    dspy_state: a DSPy program's state with these demos, for its `load_state`. hosts: the proposers' names, by node id.
     """
 
     demos: list[dict[str, Any]]
@@ -47,6 +49,8 @@ class Selection(msgspec.Struct, frozen=True, kw_only=True):
     held_out: HeldOut | None = None
     run: str | None = None
     spent: Spent | None = None
+    dspy_state: dict[str, Any] | None = None
+    hosts: dict[str, str] = {}
 
     @property
     def score(self) -> float:
@@ -71,7 +75,7 @@ def of_proof(proof: Proof) -> Selection:
 def selection_of(chosen: tuple[Chosen, ...], **how: Any) -> Selection:
     """Build a `Selection` from the chosen candidates; `how` supplies the remaining fields."""
     return Selection(
-        demos=[msgspec.json.decode(one.demo) for one in chosen],
+        demos=[fields_of(one.demo) for one in chosen],
         scores=[one.quality / SCALE for one in chosen],
         digest=result_digest(chosen).hex(),
         traces=[steps_of(one.trace) for one in chosen],

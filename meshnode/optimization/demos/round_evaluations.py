@@ -22,6 +22,7 @@ from meshnode.evaluation.scheduler.node_tracker import Distributed
 from meshnode.evaluation.scheduler.plan import SchedulerLimits
 from meshnode.mesh import Mesh
 from meshnode.optimization.demos.round_spec import RoundSpec
+from meshnode.programs.nearest_demos import fields_or_text
 from meshnode.programs.state_validation import split_model
 
 
@@ -67,7 +68,7 @@ class RoundEvaluations:
 
     def state(self, additions: Mapping[str, Any]) -> bytes | None:
         """Return the program's state with these keys replaced."""
-        return to_common_json({**self.base, **additions}, str) if self.base or additions else None
+        return to_common_json({**self.base, **additions}, fields_or_text) if self.base or additions else None
 
     async def run(self, calls: Sequence[Call], **changes: Any) -> None:
         """Make the calls that have no row yet. changes: to the settings. Raises as `evaluate` does."""

@@ -6,16 +6,19 @@ from collections.abc import Mapping
 
 import msgspec
 
+from meshnode.programs.adapters import Predictor
 from meshnode.programs.tasks.run_code import RunCode
 
 RUNS = 4096
 THRESHOLD = 0.5
 MAX_SCORED = 1024  # examples on which sets are scored
+MAX_EXAMPLE_BYTES = 128 << 10  # as JSON; a larger one is scored, but never a demo
+MAX_DATA_BYTES = 12 << 20  # as JSON; a selection uses a sample of a larger data set
 MAX_DEADLINE_S = 24 * 3600.0
 
-#: State key: run the example as BootstrapFewShot does and return the demos from its trace.
+#: State key: run the example with labeled demos, and return the demos from its trace.
 BOOTSTRAP = "mesh.bootstrap"
-#: Response key: {predictor: demo}, or None if the run scored too low.
+#: Response key: {predictor: demo}, or None if the run called no predictor.
 BOOTSTRAPPED = "mesh.bootstrapped"
 #: Response key for the run's steps: [{"predictor": name, "inputs": …, "outputs": …}].
 TRACED = "mesh.traced"
@@ -36,7 +39,8 @@ class RoundSpec(msgspec.Struct, frozen=True):
     coordinator: the node id of the requester, without which the round stops.
     run: the selection's id, which its rounds share. account: the run, session or job that pays.
     examples: their number, with those for the test. inputs: the fields that identify one.
-    user, session, variables, code, has_budget: see `RunTask`.
+    user, session, variables, code, has_budget: see `RunTask`. predictors: those of a DSPy program.
+    is_upgraded: no node has release 0.5 or an earlier one, whose limits on demos and whose similarity apply otherwise.
     """
 
     round_id: str
@@ -61,3 +65,5 @@ class RoundSpec(msgspec.Struct, frozen=True):
     variables: bytes | None = None
     code: RunCode | None = None
     has_budget: bool = False
+    predictors: tuple[Predictor, ...] = ()
+    is_upgraded: bool = False

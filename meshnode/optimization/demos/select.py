@@ -28,7 +28,13 @@ from meshnode.optimization.demos.messages import (
 )
 from meshnode.optimization.demos.participation import Participation
 from meshnode.optimization.demos.progress import RoundProgress, RoundProgressBoard
-from meshnode.optimization.demos.request import RemoteSelectOptions, SelectOptions, prepare, selection_request
+from meshnode.optimization.demos.request import (
+    RemoteSelectOptions,
+    SelectOptions,
+    describe_program,
+    prepare,
+    selection_request,
+)
 from meshnode.optimization.demos.result import Selection
 from meshnode.optimization.demos.round_spec import RUNS, THRESHOLD, RoundSpec
 from meshnode.optimization.demos.selection_run import Host, SelectionRun
@@ -124,13 +130,16 @@ class Demos:
         async with self._scope(program, options) as (mesh, completed):
             request = selection_request(program, {**given, **completed})
             examples = [dict(example) for example in await read_all(train)]
-            prepared = await prepare(mesh, program, examples, request)
+            described = await describe_program(mesh, program, request)
+            prepared = await prepare(mesh, program, examples, request, described)
             host = Host(mesh, self._mesh_id(), self._weights_in(), self._board, self._participation.rows_of)
             async with open_run(request, prepared) as run:
                 if run is not None and request.on_run is not None:
                     request.on_run(run.run_id)
                 settings = prepared.settings if run is None else run.run.settings
-                return await self._execute(SelectionRun(host, program, request, settings, run, started), examples)
+                return await self._execute(
+                    SelectionRun(host, program, described, request, settings, run, started), examples
+                )
 
     async def _execute(self, selection: SelectionRun, examples: list[dict[str, Any]]) -> Selection:
         scope = self._attached[selection.id] = asyncio.timeout(None)

@@ -39,11 +39,11 @@ from consensus.machines.rounds import (
     Show,
     ShowRanking,
     Submit,
+    SubmitLarge,
     candidates_each,
 )
 from consensus.selection.agreement import conclude
 from consensus.selection.candidates import Candidate, Merged, set_digest
-from consensus.selection.choice import Chooser
 from consensus.selection.ranking import Ranked, Ranking
 from consensus.selection.scores import SALT_BYTES, Commitment, Reveal, to_fixed
 from meshnode.core.node_identity import verify
@@ -57,6 +57,7 @@ from meshnode.optimization.demos.round_spec import RoundSpec
 from meshnode.optimization.demos.sequence_search import Outcome, Run
 from meshnode.optimization.demos.shared_scoring import MAX_SLOWDOWN, POLL_S, SharedScoring
 from meshnode.optimization.demos.vote_message import VoteMessage
+from meshnode.recovery import Reason
 
 TICK_S = 0.05
 TIMING = Timing(timeout=20, growth=5, resend=6, deadline=1 << 30)  # the round's own deadline ends it
@@ -236,14 +237,19 @@ class Validator:
         if signed.submission is None:
             signed.submission = await self._candidates(state)
             await asyncio.to_thread(self._signed_log.add, signed.submission)
-        await self._propose(signed.submission, lambda now: self.me in now.submitted or now.phase != "candidates")
+        own = signed.submission
+        is_large = any(len(one.demo) > own.max_demo_bytes for one in own.candidates)
+        if is_large or sum(one.size for one in own.candidates) > own.max_bytes:  # only then, since it raises the format
+            own = SubmitLarge(*msgspec.structs.astuple(own))
+        await self._propose(own, lambda now: self.me in now.submitted or now.phase != "candidates")
 
     async def _candidates(self, state: RoundState) -> Submit:
         the_round, order = state.round, sorted(state.validators)
         mine = self.bench.data.share(order.index(self.me), len(order), candidates_each(len(order)))
         until = self._phase_deadline("candidates")
         found = await self.bench.demos(mine, until)
-        bare = _within([Candidate(demo, trace, self.me) for demo, trace in found])
+        limit = (SubmitLarge if self.task.is_upgraded else Submit).max_bytes
+        bare = _within([Candidate(demo, trace, self.me) for demo, trace in found], limit)
         own = tuple(msgspec.structs.replace(one, signature=self.sign(one.signed_bytes(the_round))) for one in bare)
         whole = Submit(self.task.round_id, self.me, own)
         return msgspec.structs.replace(whole, signature=self.sign(whole.signed_bytes(the_round)))
@@ -272,7 +278,7 @@ class Validator:
         state = self._current_state()
         the_round = state.round
         scoring = SharedScoring(self.mesh, state.id, the_round, self.bench, lambda: self._gone)
-        chooser = Chooser(merged, k, state.rules.weights, the_round.f)
+        chooser = await asyncio.to_thread(self.bench.data.chooser, merged, k, state.rules.weights, the_round.f)
         return await self.bench.rank(merged, chooser, self._phase_deadline("commitments"), the_round.n, scoring.score)
 
     async def _pass(self, phase: Phase) -> None:
@@ -291,7 +297,9 @@ class Validator:
         while True:
             try:
                 await self.mesh.state.propose(command, timeout_s=min(PROPOSE_S, max(0.1, self.end - self._loop_time())))
-            except InvalidInput:
+            except InvalidInput as error:
+                if error.reason == Reason.NEEDS_UPGRADE:
+                    raise
                 return  # late or duplicate; n - f suffice
             except MeshError:  # no leader; the next one may or may not have the command
                 if is_applied(self._current_state()):
@@ -416,10 +424,9 @@ class Validator:
                     await self._changed.wait()
 
 
-def _within(candidates: Sequence[Candidate]) -> list[Candidate]:
-    """Return the candidates that fit in one submission, preferring earlier ones."""
+def _within(candidates: Sequence[Candidate], left: int = MAX_SUBMISSION_BYTES) -> list[Candidate]:
+    """Return the candidates that fit in a submission of `left` bytes, preferring earlier ones."""
     taken: list[Candidate] = []
-    left = MAX_SUBMISSION_BYTES
     for one in candidates:
         if one.size <= left:
             taken.append(one)

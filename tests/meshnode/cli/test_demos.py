@@ -6,6 +6,8 @@ import pytest
 from click.testing import CliRunner
 
 from meshnode.cli.optimize.demos import select
+from meshnode.cli.optimize.selection_file import write_selection
+from meshnode.evaluation.state_loading import state_as_object
 
 ALONE = {
     "decided": "local",
@@ -57,3 +59,22 @@ def test_a_selection_without_proof_is_still_written(tmp_path, monkeypatch):
     assert message.startswith(f"{out} has the demos but no proof")
     assert "NOT AGREED BY THE MESH; one node selected these demos, because 3 nodes are too few" in done.stderr
     assert json.loads(out.read_text()) == {"demos": ALONE["demos"]}
+
+
+def test_a_better_score_without_demos_comes_first_on_one_scale_with_host_names(tmp_path, monkeypatch):
+    tested = {"examples": 10, "score": 60.0, "base_score": 70.0, "difference": -10.0, "difference_interval": [-30, 10]}
+    tested |= {"interval": None, "failed": 0, "established": False}
+    result = ALONE | {"scores": [0.75], "hosts": {"a": "host-a"}, "held_out": tested}
+    (data := tmp_path / "dev.jsonl").write_text('{"question": "abc", "answer": "ABC"}\n')
+    monkeypatch.setattr("meshnode.cli.optimize.demos.post_for_lines", lambda *_, **__: [{"result": result}])
+    first, *_, last = CliRunner().invoke(select, ["qa", str(data)]).stdout.strip().splitlines()
+    assert first.startswith("The program scores better without demos: 70.00, against 60.00")
+    assert last.split()[:2] == ["75.00", "host-a"]
+
+
+@pytest.mark.parametrize(("out", "loaded"), [("demos.json", "demos.json"), ("demos.txt", "demos.dspy.json")])
+def test_a_local_selection_is_a_state_for_dspy_and_for_meshnode(tmp_path, out, loaded):
+    saved = {"step": {"demos": ALONE["demos"], "signature": {}, "lm": None}, "metadata": {"dependency_versions": {}}}
+    assert write_selection(ALONE | {"dspy_state": saved}, tmp_path / out) == tmp_path / loaded
+    assert json.loads((tmp_path / loaded).read_text())["step"] == saved["step"]
+    assert state_as_object(tmp_path / out) == {"demos": ALONE["demos"]}

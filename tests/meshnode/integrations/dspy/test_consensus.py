@@ -10,14 +10,17 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 import dspy
+import msgspec
 import pytest
 
 import meshnode
+from consensus.selection.agreement import Proof
 from meshnode.integrations.dspy import demos as on_a_worker
 from meshnode.integrations.dspy.worker import ServedProgram, adapt
 from meshnode.models.cache import TAG
 from meshnode.optimization.demos import RoundProgress, of_proof
-from meshnode.optimization.demos.round_spec import BOOTSTRAP, BOOTSTRAPPED, TRACED
+from meshnode.optimization.demos.round_spec import BOOTSTRAP, BOOTSTRAPPED, SCORED, TRACED
+from tests.compatibility.releases import HERE
 from tests.e2e.conftest import Cluster
 from tests.meshnode.integrations.dspy.app import app, said_something
 from tests.meshnode.integrations.dspy.conftest import a_model, all_at_work, exact, examples, launch_node
@@ -133,7 +136,7 @@ def test_a_worker_bootstraps_what_dspys_own_optimizer_bootstraps(model: Model) -
     bootstrapping = served.with_state(json.dumps(state).encode())
     serial: Any = dspy.BootstrapFewShot(metric=said_something, max_bootstrapped_demos=3, max_labeled_demos=0)
     with dspy.context(lm=a_model(model)):
-        teacher = dspy.LabeledFewShot(k=6).compile(program, trainset=TRAIN[6:])
+        teacher = dspy.LabeledFewShot(k=6).compile(program, trainset=TRAIN[6:], sample=False)
         expected = demos_of(serial.compile(program, teacher=teacher, trainset=TRAIN[:3]))
     outputs = [bootstrapping(example.toDict()) for example in TRAIN[:3]]
     demos = [output[BOOTSTRAPPED] for output in outputs]
@@ -142,7 +145,7 @@ def test_a_worker_bootstraps_what_dspys_own_optimizer_bootstraps(model: Model) -
     assert {name: [{"augmented": True, **demo[name]} for demo in demos] for name in demos[0]} == expected
     rejected = {BOOTSTRAP: {"metric": "same", "threshold": None, "labelled": labeled}}
     mismatch = served.with_state(json.dumps(rejected).encode())({"question": "?", "answer": "nothing like it"})
-    assert mismatch == {BOOTSTRAPPED: None}
+    assert mismatch[SCORED] == 0
 
 
 def test_demos_apply_to_all_or_named_predictors_and_unknown_ones_are_rejected() -> None:
@@ -154,6 +157,33 @@ def test_demos_apply_to_all_or_named_predictors_and_unknown_ones_are_rejected() 
         on_a_worker.show(program, [{"other": {"a": "b"}}], {})
     with pytest.raises(meshnode.InvalidInput, match=BOOTSTRAP):
         on_a_worker.take(json.dumps({BOOTSTRAP: {"metric": 1}}).encode())
+
+
+def test_a_compiled_submodule_keeps_its_demos_and_a_demo_of_only_objects_is_flat() -> None:
+    program, demo = app.programs["two_steps"](), {"question": {"a": 1}, "answer": {"b": [{}]}}
+    program.reply._compiled = True
+    on_a_worker.show(program, [demo], {})
+    assert (program.query.demos, program.reply.predict.demos) == ([dspy.Example(demo)], [])
+
+
+def test_the_files_of_earlier_releases_load(tmp_path) -> None:
+    from meshnode.dspy import load
+
+    proof = HERE / "stored" / "07a5279" / "proof.json"
+    selected = of_proof(msgspec.json.decode(proof.read_bytes(), type=Proof)).demos
+    assert demos_of(load(dspy.ChainOfThought("text -> answer"), proof)) == {"predict": selected}
+    (local := tmp_path / "demos.json").write_text(json.dumps({"demos": [{"self": {"text": "t", "answer": "\0[[1]]"}}]}))
+    loaded = load(dspy.Predict("text -> answer"), local)
+    assert demos_of(loaded) == {"self": [{"augmented": True, "text": "t", "answer": [[1]]}]}
+
+
+def test_a_saved_state_names_a_predictors_model_without_its_connection() -> None:
+    program = dspy.Predict("question -> answer")
+    program.lm = dspy.LM("openai/small", temperature=0.5, api_key="made-up", extra_headers={"key": "made-up"})
+    saved: Any = ServedProgram(program, []).find_saved_state()
+    assert "made-up" not in json.dumps(saved)
+    loaded = dspy.Predict("question -> answer").load_state(saved)
+    assert (loaded.lm.model, loaded.lm.kwargs["temperature"]) == ("openai/small", 0.5)
 
 
 def test_falls_back_to_local_bootstrap_with_a_reason(mesh: meshnode.BlockingMesh, model: Model) -> None:

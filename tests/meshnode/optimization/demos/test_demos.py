@@ -184,6 +184,14 @@ async def test_a_single_node_selects_locally(nodes: Nodes) -> None:
     assert chosen.decided == "local"
     assert chosen.reason == "a round needs 2 nodes with the program, and 1 answered"
     assert len(chosen.demos) == 2
+    assert chosen.hosts == {one.node_id: "n1"}
+    titled = [{name.title(): value for name, value in row.items()} for row in examples(4)]
+    huge = {"Text": "x " * 70_000 + "sky", "Answer": "blue"}
+    short = await one.demos.select("color", [*titled, huge], k=4)
+    assert "1 of the examples could not be demos" in short.warning
+    assert "only 3 of 4 demos, because there are 4 distinct inputs" in short.warning
+    with pytest.raises(meshnode.InvalidInput, match="at most 128 KiB"):
+        await one.demos.select("color", [huge] * 4, k=2)
     with pytest.raises(meshnode.InvalidInput, match="empty"):
         await one.demos.select("color", [], k=2)
     with pytest.raises(meshnode.InvalidInput, match="k must be"):

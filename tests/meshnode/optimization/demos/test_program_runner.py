@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 from collections import Counter
 from collections.abc import Callable, Mapping
 from typing import Any
@@ -11,12 +12,13 @@ import msgspec
 import pytest
 
 from consensus.bft.messages import Status
-from consensus.selection.candidates import Candidate, merge
+from consensus.selection.candidates import Candidate, demo_error, fields_of, merge
 from consensus.selection.choice import Chooser, Weights
 from meshnode.core.serialization import pack, unpack
 from meshnode.errors import Overloaded
 from meshnode.evaluation.scheduler.messages import RunTask, TaskError, TaskReply
 from meshnode.mesh import Member
+from meshnode.optimization.demos import request
 from meshnode.optimization.demos.journal import SignedMessageLog
 from meshnode.optimization.demos.program_runner import CandidateRunner
 from meshnode.optimization.demos.provenance import encode_demo
@@ -24,6 +26,7 @@ from meshnode.optimization.demos.round_data import RoundData
 from meshnode.optimization.demos.round_spec import BOOTSTRAP, BOOTSTRAPPED, RoundSpec
 from meshnode.optimization.demos.trace import steps_of
 from meshnode.optimization.demos.validator import MAX_IN_FLIGHT, Validator
+from meshnode.programs.adapters import Predictor
 from tests.meshnode.optimization.demos.in_process import form
 
 Answer = Callable[[Mapping[str, Any], Mapping[str, Any]], Any]  # (example, state) -> prediction with its score
@@ -120,6 +123,43 @@ def test_no_input_is_both_a_source_and_scored_and_a_rare_label_is_a_source(count
     assert data.scored
     assert count == 1 or not {one["text"] for one in data.sources} & {one["text"] for one in data.scored}
     assert count == 2 or "rare" in {one["answer"] for one in data.sources}
+
+
+@pytest.mark.parametrize(("is_upgraded", "expected"), [(True, [{"b": 1, "a": {}}]), (False, '\0[{"b":1,"a":{}}]')])
+async def test_a_nested_output_is_proposed_in_a_form_that_every_replica_accepts(is_upgraded, expected) -> None:
+    workers = Workers(lambda _example, _: ({BOOTSTRAPPED: {"step": {"found": [{"b": 1, "a": {}}]}}}, 1))
+    [(demo, _)] = await (await bench(workers, is_upgraded=is_upgraded)).demos([1], NEVER)
+    assert demo_error(demo) is None
+    assert repr(fields_of(demo)) == repr({"step": {"found": expected}})
+
+
+@pytest.mark.parametrize("schemas", [1, 3])
+@pytest.mark.parametrize("in_one_field", [False, True])
+def test_examples_that_share_a_long_input_fill_a_set_and_copies_do_not(schemas, in_one_field) -> None:
+    def row(number: int) -> dict[str, Any]:
+        schema = " ".join(f"столбец{number % schemas}x{word}" for word in range(200))
+        return {"text": f"{schema} q{number}"} if in_one_field else {"schema": schema, "text": f"q{number}"}
+
+    rows = [{"id": n, **row(n // 2), "answer": "a"} for n in range(40)]
+    data = RoundData(RoundSpec("r", "p", "exact", pack(rows), 60, is_upgraded=True), 8)
+    merged = merge(Candidate(encode_demo(one), b"[]", "n1") for one in data.sources)
+    picked = data.chooser(merged, 8, Weights()).pick(range(len(merged)), lambda _, left: [0] * len(left))
+    assert len({fields_of(merged[one].demo)["text"] for one in picked}) == 8
+
+
+def test_an_example_that_no_predictor_would_show_gives_way_to_a_run() -> None:
+    agent = (Predictor("react", ["text"], ["tool_calls"], "", 0),)
+    data = RoundData(RoundSpec("r", "p", "exact", pack(EXAMPLES), 60, predictors=agent, is_upgraded=True), 2)
+    run = {"react": {"text": data.sources[0]["text"], "tool_calls": "submit"}}
+    merged = merge(Candidate(encode_demo(one), b"[]", "n1") for one in (run, *data.sources[1:]))
+    assert [[fields_of(merged[at].demo) for at in group] for group in data.groups_of(merged)] == [[run]]
+
+
+def test_a_sample_of_large_data_fits_in_a_message_and_is_repeatable(monkeypatch) -> None:
+    assert request.sampled(EXAMPLES, 0) == EXAMPLES
+    monkeypatch.setattr(request, "MAX_DATA_BYTES", 200)
+    assert 100 < len(json.dumps(request.sampled(EXAMPLES, 0))) <= 200
+    assert request.sampled(EXAMPLES, 0) == request.sampled(EXAMPLES, 0) != request.sampled(EXAMPLES, 1)
 
 
 class Deaf:
