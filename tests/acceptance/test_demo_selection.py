@@ -92,6 +92,22 @@ def test_a_round_finishes_beside_the_previous_release_whichever_node_opens_it(tm
             assert name == "n0" or "earlier release" in chosen["warning"]
 
 
+def test_long_examples_are_selected_without_a_vote_until_release_0_5_is_upgraded(tmp_path):
+    write_project(tmp_path)
+    long = [{**one, "notes": "x" * 20_000} for one in app.examples(12)]
+    (tmp_path / "long.json").write_text(json.dumps(long))
+    with closing(Mesh(tmp_path)) as mesh:
+        start(mesh, ["ee0ab4a", "today"])
+        found = {}
+        for data in ("train.jsonl", "long.json"):
+            line = f"-m meshnode demos select color {data} -k 4 --out demos.json --json --node n1"
+            found[data] = json.loads(mesh.run("today", *line.split(), stdout=subprocess.PIPE).communicate()[0])
+            if data == "train.jsonl":
+                assert mesh.run("ee0ab4a", "-m", "meshnode", "demos", "verify", "demos.json").wait() == 0
+    assert [(one["decided"], len(one["demos"])) for one in found.values()] == [("mesh", 4), ("local", 4)]
+    assert "n0 must be upgraded" in found["long.json"]["reason"]
+
+
 def start(mesh, releases):
     nodes, options = [], ("--app", "colors:app", "--workers", "1", "--gossip-profile", "lan")
     for number, release in enumerate(releases):

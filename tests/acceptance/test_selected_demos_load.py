@@ -1,0 +1,106 @@
+"""Selected demos, from the command line of a mesh to a process that has only DSPy."""
+
+import json
+import os
+import re
+import shutil
+import subprocess
+import sys
+import zlib
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from meshnode.optimization.data_split import Inputs, take_test
+from tests.acceptance.test_demo_selection import start
+from tests.compatibility.test_upgrade import Mesh
+from tests.meshnode.integrations.dspy.model import Model
+from tests.support.commands import COMMANDS
+
+pytestmark = pytest.mark.timeout(600)
+
+TOPICS = ["invoice", "refund", "password", "parcel"]
+APP = """
+import meshnode
+from programs import PROGRAMS, model, same
+
+app = meshnode.App()
+app.lm(model)
+app.metric("same")(same)
+for name, builder in PROGRAMS.items():
+    app.program(name)(builder)
+"""
+
+
+class HashModel(Model):
+    """Is right for two thirds of all prompts, by their hash, so that any change to a demo changes its responses."""
+
+    def __init__(self):
+        super().__init__()
+        self.prompts = []
+
+    def answer(self, body):
+        self.prompts.append(prompt := json.dumps(body["messages"]))
+        topic = re.findall(r"My (\w+)", prompt)[-1]
+        desk = f"{topic} desk" if zlib.crc32(prompt.encode()) % 3 else "unknown"
+        values = {
+            "answer": desk,
+            "found": f"<item><topic>{topic}</topic><desks><item>{desk}</item></desks></item>",
+            "tool_calls": json.dumps({"tool_calls": [{"name": "submit", "args": {"answer": desk}}]}),
+        }
+        names = re.findall(r"\d+\. `(\w+)`", prompt.partition("Your output fields are:")[2])
+        text = "\n".join(f"<{name}>\n{values.get(name, f'About the {topic}.')}\n</{name}>" for name in names)
+        choice = {"index": 0, "message": {"role": "assistant", "content": text}, "finish_reason": "stop"}
+        return {"id": "x", "object": "chat.completion", "created": 0, "model": "mock", "choices": [choice]}
+
+
+def rows_for(name):
+    for number, topic in enumerate(TOPICS * 10):
+        row = {"question": f"My {topic} {number}", "answer": f"{topic} desk"}
+        if name == "typed":
+            row["found"] = [{"topic": topic, "desks": [row.pop("answer")]}]
+        yield row | ({"document": "Условия обслуживания. " * 500} if name == "predict" else {})
+
+
+def test_programs_of_every_shape_score_in_plain_dspy_what_was_reported(tmp_path, monkeypatch):
+    shutil.copy(Path(__file__).with_name("plain_dspy_programs.py"), tmp_path / "programs.py")
+    (tmp_path / "colors.py").write_text(APP)
+    monkeypatch.setenv("MESHNODE_RUNTIME_DIR", str(tmp_path / "run"))
+
+    def command(line, code=0):
+        done = COMMANDS.run(*line.split(), env=os.environ, cwd=tmp_path, timeout_s=300)
+        assert done.returncode == code, done.stderr
+        return done
+
+    files, reported = {}, {}
+    with closing(HashModel()) as model, closing(Mesh(tmp_path)) as mesh:
+        monkeypatch.setenv("MOCK_URL", model.base)
+        start(mesh, ["today"] * 2)
+        for name in ("predict", "thinks", "two", "react", "typed"):
+            rows = list(rows_for(name))
+            header = str.title if name == "thinks" else str
+            (tmp_path / "data.json").write_text(json.dumps([{header(key): row[key] for key in row} for row in rows]))
+            done = command(f"demos select {name} data.json -k 3 --metric same --out {name}.json --json --node n0")
+            chosen = json.loads(done.stdout)
+            assert (chosen["decided"], len(chosen["demos"])) == ("mesh", 3), done.stderr
+            assert any(chosen["traces"]), "runs became demos"
+            assert "only" not in chosen["warning"]
+            files[name] = re.search(r'program\.load\("(.+)"\)', done.stderr)[1]
+            reported[name] = chosen["held_out"]["score"]
+            _, test = take_test(rows, Inputs(sorted(rows[0].keys() & {"document", "question"})), 0.25, 10, ())
+            (tmp_path / f"{name}.test").write_text(json.dumps(test))
+        assert [name for name, file in files.items() if file != f"{name}.json"] == ["two"]
+
+        scored, model.prompts = set(model.prompts), []
+        script = [sys.executable, "programs.py", json.dumps(files)]
+        assert json.loads(subprocess.check_output(script, cwd=tmp_path)) == reported
+        assert set(model.prompts) <= scored
+        assert all(prompt.count('"role": "assistant"') == 3 for prompt in model.prompts)
+
+        for name, file in files.items():
+            assert "runs version 1" in command(f"promote {name} {name}.json --node n0").stdout
+            assert "holds: 3 demos" in command(f"demos verify {name}.json").stdout
+            before, _, after = (tmp_path / file).read_text().rpartition('"My ')  # in the demos that DSPy loads
+            (tmp_path / file).write_text(f'{before}"Your {after}')
+            assert "differ from those" in command(f"demos verify {name}.json", code=1).stderr
