@@ -42,8 +42,9 @@ def read_selection(file: Path) -> Selection:
     import msgspec
 
     from consensus.selection.agreement import Proof
+    from meshnode.cli.common.file_options import read_object
     from meshnode.core.decode_errors import UNDECODABLE
-    from meshnode.evaluation.state_loading import SELECTION, state_as_object
+    from meshnode.evaluation.state_loading import SELECTION
     from meshnode.optimization.demos import of_proof
 
     class About(msgspec.Struct):
@@ -59,9 +60,10 @@ def read_selection(file: Path) -> Selection:
     chosen = of_proof(proof)
     if content.get("demos", chosen.demos) != chosen.demos or not _has_demos(content, chosen):
         raise InvalidInput(f"the demos in {file} differ from those that its proof selects")
-    second = _dspy_file(file)
-    if about.has_dspy_file and second.exists() and not _has_demos(dict(state_as_object(second)), chosen):
-        raise InvalidInput(f"the demos in {second} differ from those that the proof in {file} selects")
+    if about.has_dspy_file and (second := _dspy_file(file)).exists():
+        state = read_object(second, "the file for DSPy", InvalidInput)
+        if not _has_demos(state, chosen):
+            raise InvalidInput(f"the demos in {second} differ from those that the proof in {file} selects")
     return msgspec.structs.replace(chosen, hosts=about.hosts)
 
 
