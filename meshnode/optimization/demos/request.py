@@ -174,7 +174,7 @@ async def prepare(
     identity |= {name: getattr(request, name) for name in ("k", "seed", "test_share")}
     identity["train"] = examples_digest(examples)
     described = described or await describe_program(mesh, program, request)
-    names = {*(described.inputs or ()), *(name for one in described.predictors or () for name in one.outputs)}
+    names = set(described.inputs or ()).union(*(one.inputs + one.outputs for one in described.predictors or ()))
     fields = {name for one in examples for name in one}
     columns = {column: name for name in sorted(names - fields) if (column := other_case(name, fields - names))}
     inputs = find_inputs(renamed(examples, columns), described.inputs, None)
