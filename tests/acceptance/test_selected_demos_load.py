@@ -34,7 +34,7 @@ for name, builder in PROGRAMS.items():
 
 
 class HashModel(Model):
-    """Is right for two thirds of all prompts, by their hash, so that any change to a demo changes its responses."""
+    """With three demos, it is right by the hash of the prompt. Otherwise, as for a teacher, it fails on one topic."""
 
     def __init__(self):
         super().__init__()
@@ -43,7 +43,8 @@ class HashModel(Model):
     def answer(self, body):
         self.prompts.append(prompt := json.dumps(body["messages"]))
         topic = re.findall(r"My (\w+)", prompt)[-1]
-        desk = f"{topic} desk" if zlib.crc32(prompt.encode()) % 3 else "unknown"
+        is_right = zlib.crc32(prompt.encode()) % 3 if demos_in(prompt) == 3 else topic != "parcel"
+        desk = f"{topic} desk" if is_right else "unknown"
         values = {
             "answer": desk,
             "found": f"<item><topic>{topic}</topic><desks><item>{desk}</item></desks></item>",
@@ -55,8 +56,12 @@ class HashModel(Model):
         return {"id": "x", "object": "chat.completion", "created": 0, "model": "mock", "choices": [choice]}
 
 
+def demos_in(prompt):
+    return prompt.count('"role": "assistant"')
+
+
 def rows_for(name):
-    for number, topic in enumerate(TOPICS * 10):
+    for number, topic in enumerate(TOPICS * 6):
         row = {"question": f"My {topic} {number}", "answer": f"{topic} desk"}
         if name == "typed":
             row["found"] = [{"topic": topic, "desks": [row.pop("answer")]}]
@@ -81,14 +86,15 @@ def test_programs_of_every_shape_score_in_plain_dspy_what_was_reported(tmp_path,
             rows = list(rows_for(name))
             header = str.title if name == "thinks" else str
             (tmp_path / "data.json").write_text(json.dumps([{header(key): row[key] for key in row} for row in rows]))
-            done = command(f"demos select {name} data.json -k 3 --metric same --out {name}.json --json --node n0")
+            options = "-k 3 --metric same --test-share 0.45 --json --node n0"
+            done = command(f"demos select {name} data.json --out {name}.json {options}")
             chosen = json.loads(done.stdout)
             assert (chosen["decided"], len(chosen["demos"])) == ("mesh", 3), done.stderr
             assert any(chosen["traces"]), "runs became demos"
             assert "only" not in chosen["warning"]
             files[name] = re.search(r'program\.load\("(.+)"\)', done.stderr)[1]
             reported[name] = chosen["held_out"]["score"]
-            _, test = take_test(rows, Inputs(sorted(rows[0].keys() & {"document", "question"})), 0.25, 10, ())
+            _, test = take_test(rows, Inputs(sorted(rows[0].keys() & {"document", "question"})), 0.45, 10, ())
             (tmp_path / f"{name}.test").write_text(json.dumps(test))
         assert [name for name, file in files.items() if file != f"{name}.json"] == ["two"]
 
@@ -96,7 +102,7 @@ def test_programs_of_every_shape_score_in_plain_dspy_what_was_reported(tmp_path,
         script = [sys.executable, "programs.py", json.dumps(files)]
         assert json.loads(subprocess.check_output(script, cwd=tmp_path)) == reported
         assert set(model.prompts) <= scored
-        assert all(prompt.count('"role": "assistant"') == 3 for prompt in model.prompts)
+        assert set(map(demos_in, model.prompts)) == {3}
 
         for name, file in files.items():
             assert "runs version 1" in command(f"promote {name} {name}.json --node n0").stdout
