@@ -19,6 +19,7 @@ consensus.machines.variables MAX_VARIABLES MAX_TOTAL_BYTES
 meshnode.state.json_values MAX_JSON_BYTES MAX_DEPTH
 consensus.machines.values MAX_NAME_LENGTH MAX_METADATA_KEYS MAX_METADATA_LENGTH
 consensus.machines.promotions MAX_STATE_BYTES MAX_VERSIONS MAX_HISTORY
+meshnode.optimization.demos.round_spec MAX_EXAMPLE_BYTES
 consensus.machines.api_keys MAX_KEYS
 meshnode.gateway.app MAX_BODY
 """
