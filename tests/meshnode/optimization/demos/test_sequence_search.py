@@ -1,6 +1,7 @@
 """The search for a sequence of demos, on scripted scores."""
 
 import random
+from statistics import fmean
 
 import msgspec
 import pytest
@@ -42,9 +43,18 @@ def test_it_covers_the_topics_and_avoids_the_demos_that_mislead():
     assert max(chosen) < 12
 
 
-def test_variations_find_sequences_that_repeat_a_topic():
-    found = [search(lambda _, shown: sum(one % 6 < 2 for one in shown), 3, 2000, seed=seed)[0] for seed in range(5)]
-    assert any(all(one % 6 < 2 for one in chosen) for chosen in found)
+@pytest.mark.parametrize(("useful", "wanted", "budget"), [({2}, 2, 4000), ({0, 1}, 3, 2000)])
+def test_it_mostly_finds_the_useful_demos_when_topics_mislead(useful, wanted, budget):
+    """The search starts from three demos of different topics, but only those of the useful topics score."""
+
+    def score(_example, shown):
+        return sum(one % 6 in useful for one in shown)
+
+    def success_rate(choose):
+        return fmean(score(None, choose(seed)) >= wanted for seed in range(20))
+
+    assert success_rate(lambda seed: search(score, 3, budget, seed=seed)[0]) >= 0.5
+    assert success_rate(lambda seed: random.Random(seed).sample(NUMBERS, 3)) <= 0.15
 
 
 @pytest.mark.parametrize("budget", [1, 2, 7, 17, 50, 81, 130, 900])
