@@ -7,12 +7,15 @@ from types import SimpleNamespace
 from typing import Any
 
 import msgspec
+import structlog
 
 from meshnode.core.text.money import dollars
 from meshnode.jobs.startup._meshnode_evaluations import report_result
 from meshnode.optimization.demo_kinds import RETRIEVAL_NOTICE
 from meshnode.optimization.results import HeldOut
 from meshnode.optimization.tradeoff import TradeOff
+
+log = structlog.get_logger("meshnode.dspy")
 
 
 @dataclass(frozen=True, kw_only=True, repr=False)
@@ -88,8 +91,21 @@ class Report:
         return pairs
 
 
-def attach(program: Any, report: Report) -> Any:
-    """Set a program's `report`, and pass it to the job that this process belongs to, if any. Returns the program."""
-    program.report = report
+def attach(program: Any, report: Report, student: Any) -> Any:
+    """Set a program's report, and pass it to the job that this process belongs to, if any. Returns the program.
+
+    The attribute is `report`, or `mesh_report` if the student uses that name itself.
+    """
+    name = "report"
+    while hasattr(student, name) and not _is_report(getattr(student, name)):
+        name = f"mesh_{name}"
+    if name != "report":
+        log.warning(f"the program has its own attribute 'report', so the optimizer's report is in {name!r}")
+    setattr(program, name, report)
     report_result(report._pairs(), report.score)
     return program
+
+
+def _is_report(value: Any) -> bool:
+    """Return whether an earlier optimization has left this value, perhaps in a program that was saved whole."""
+    return isinstance(value, Report | SimpleNamespace) and hasattr(value, "held_out")

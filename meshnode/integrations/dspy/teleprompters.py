@@ -47,7 +47,7 @@ class Optimize(Teleprompter):
     lms: the models to choose among. If one has no list price, list the cheapest first.
     target: a score, such as 85. The result is then the cheapest program that reaches it, or else the best one.
     reflection_lm: writes instructions with GEPA. Without it, only demos and models vary.
-    budget_usd: ends the search once about this much is spent, at list prices.
+    budget_usd: the most to spend, roughly and at list prices. If it does not cover all examples, a sample is scored.
     max_trials: the number of candidates, including the base.
     max_demos: for each predictor; 0 for none. By default 8, and one set of up to 32 is tried too.
     retrieve: also try showing each input its nearest examples. If that wins, the result wraps the module, which is its
@@ -87,6 +87,8 @@ class Optimize(Teleprompter):
         testset: Iterable[Any] | None = None,
     ) -> Any:
         """Return a copy of `student` in its best state, with a `Report` in `report`. The base wins if it tests better.
+
+        If `student` has its own attribute `report`, the report is in `mesh_report`.
 
         trainset: for demos and reflections. valset: scores the candidates; by default, half of `trainset`.
         testset: by default, a quarter of `valset` or `trainset`, if that makes 10 examples.
@@ -131,7 +133,7 @@ class Optimize(Teleprompter):
             complete=found.complete,
             trials=[summary(replace(one, cost_usd=None) if program.unpriced else one) for one in found.trials],
         )
-        return attach(best, report)
+        return attach(best, report, student)
 
     def _search(
         self,
@@ -183,7 +185,7 @@ class GEPA(MeshGEPA):
         """
         self._mesh_threads = lambda: slots_of(student)
         if testset is None:
-            return attach(super().compile(student, **options), Report(held_out=None))
+            return attach(super().compile(student, **options), Report(held_out=None), student)
         threads = self.num_threads or slots_of(student) or dspy.settings.num_threads
         with closing(ScriptProgram(student, self.metric_fn, threads)) as base:
             examples = list(testset)
@@ -202,7 +204,7 @@ class GEPA(MeshGEPA):
             details, best = getattr(best, "detailed_results", None), student.deepcopy()
             if details is not None:
                 best.detailed_results = details
-        return attach(best, Report(held_out=found, kept_base=is_worse))
+        return attach(best, Report(held_out=found, kept_base=is_worse), student)
 
 
 async def _rows_of(program: ScriptProgram, examples: Sequence[Any]) -> dict[int, Row]:
