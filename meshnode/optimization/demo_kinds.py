@@ -31,7 +31,7 @@ def kind_of(state: State, space: Space) -> str:
 
 def further_demos(space: Space) -> dict[str, Any]:
     """Return the value of "demos" for each further kind that a space allows."""
-    if space.groups is None:
+    if space.groups is None or not space.shows_labeled:
         return {}
     found: dict[str, Any] = {}
     rng = random.Random(0)  # not the strategy's, whose other candidates stay as they are

@@ -85,6 +85,8 @@ def _estimate(
         predictors = [Predictor("", inputs, ["answer"], model, 0)]
     else:
         notes.append("each predictor is taken to run once; tool loops, retries and judges are not counted")
+    if request.budget_usd is not None:
+        notes.append("the budget is not counted; if it is too small for this, the search uses fewer examples")
     states = [space.base, *(one.state for one in mutation.starting_candidates(space, rng))][: others + 1]
     states += [mutation.draw(space, rng) for _ in range(min(SAMPLE, others + 1 - len(states)))]
     requests = [[_request(one, state, lengths, demo_lengths) for one in predictors] for state in states]

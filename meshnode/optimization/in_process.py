@@ -12,17 +12,20 @@ from meshnode.evaluation.scheduler.messages import RunTask, TaskReply
 from meshnode.mesh import Member, Mesh
 from meshnode.optimization.reflective.reflection_tasks import Reflection
 from meshnode.optimization.search_space import State
+from meshnode.programs.adapters import Predictor
 
 
 class InProcessProgram(Protocol):
     """Stands in for the workers and the model gateway.
 
     slots: how many tasks it runs concurrently. inputs: the fields that it takes. demos: those that it was built with.
+    predictors: those that a candidate's demos are given to.
     """
 
     slots: int
     inputs: list[str]
     demos: list[dict[str, Any]]
+    predictors: list[Predictor]
 
     async def run(self, task: RunTask) -> TaskReply:
         """Run and score one example."""

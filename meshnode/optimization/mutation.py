@@ -23,7 +23,7 @@ def starting_candidates(space: Space, rng: random.Random) -> list[Candidate]:
     """
     bases = [{**space.base, MODEL: model} for model in space.models] or [dict(space.base)]
     candidates = []
-    if space.groups is not None:
+    if space.groups is not None and space.shows_labeled:
         demos = space.groups.typical(space.shown, rng)
         candidates = [Candidate({**base, "demos": demos}, note="diverse demos") for base in bases]
     candidates += [Candidate(base, note="base on another model") for base in bases if base != space.base]

@@ -16,6 +16,7 @@ from typing import Any, Unpack
 from uuid import uuid4
 
 import msgspec
+import structlog
 from msgspec.structs import replace
 
 from meshnode.core.legacy_errors import reason_of, run_of
@@ -47,6 +48,15 @@ from meshnode.optimization.results import (
     best_state,
     merge_failures,
 )
+from meshnode.optimization.sampling import (
+    FULL_PASSES,
+    MIN_SAMPLED,
+    PRICED_EXAMPLES,
+    RACE_PASSES,
+    Sample,
+    affordable_runs,
+    sample_for,
+)
 from meshnode.optimization.score_scale import real_scores, with_failure_score
 from meshnode.optimization.search_space import Candidate, Space, Trial, best_of, digest, prompt_size
 from meshnode.optimization.state_precheck import takes_no_state
@@ -56,6 +66,8 @@ from meshnode.programs.state_validation import MODEL
 from meshnode.programs.tasks.run_context import current_run, run_context
 from meshnode.recovery import Reason, Severity, category_of_name
 from meshnode.storage.trial_rows import TEST_TRIALS
+
+log = structlog.get_logger("meshnode.optimization")
 
 HOPELESS_TRIALS = 5  # the search ends if no example has succeeded in this many trials
 REPORT_EVERY_S = 0.5  # while trials run
@@ -117,7 +129,9 @@ class Optimizer:
         races = request.race and self._space.rules.races and getattr(self._strategy, "races", True)
         self._rule: Rule = getattr(self._strategy, "rule", _default_rule(self._space)) if races else score_all
         self._order = shuffled(size, request.seed) if races else range(size)
-        self._reserve = Reserve(self._run_id, request.budget_usd or current_run().budget_usd, len(self._test))
+        self._sample, self._runner.scored = Sample(size, len(self._test), len(self._space.demos)), size
+        self._open_run = run
+        self._reserve = Reserve(self._run_id, request.budget_usd or current_run().budget_usd)
         self._by_state: dict[str, Trial] = {}
         self._best_rows: BatchedEvaluation | None = None
         self._running: dict[int, tuple[Candidate, BatchedEvaluation]] = {}
@@ -163,7 +177,7 @@ class Optimizer:
                 await asyncio.shield(ending)
         if (stop := self._budget_error) is not None and (self._request.budget_usd is None or not self._is_own(stop)):
             if self._request.budget_usd is not None and run_of(stop) == self._run_id:
-                advice = "it did not cover one pass of the unchanged program: raise it, or give fewer examples"
+                advice = "it did not cover one pass of the unchanged program: raise it"
                 raise BudgetUsedUp(f"{stop}; {advice}", run_id=self._run_id) from None
             raise stop
         return self._result()
@@ -172,14 +186,49 @@ class Optimizer:
         """Raise BudgetUsedUp unless a further trial and the test are affordable after these rows and dollars."""
         spent, prices = self._runner.spent, [] if self._best_rows is None else [self._best_rows]
         after = None if spent is None else replace(spent, usd=spent.usd + usd)
-        if not self._reserve.allows(rows + len(self._order), 0, after, prices, None):
+        if not self._reserve.allows(rows + len(self._order), 0, after, prices, None, self._sample):
             raise self._reserve.error()
 
     def _is_own(self, error: BudgetUsedUp) -> bool:
         """Whether the run's own budget ended it, and there is a result."""
         return 0 in self.done and run_of(error) == self._run_id
 
+    async def _fit_to_budget(self) -> None:
+        """Limit the scoring, the test and the teacher to samples that the budget covers."""
+        space, request, whole = self._space, self._request, self._sample
+        needs_all = not getattr(self._strategy, "races", True) and not isinstance(self._strategy, Gepa)
+        if not space.rules.samples or self._first_budget_usd is None or needs_all or sum(whole) <= MIN_SAMPLED:
+            return
+        order = shuffled(whole.scored, request.seed)
+        passes = FULL_PASSES if self._rule is score_all else RACE_PASSES
+
+        async def price() -> float:
+            """Return the cost of one run of the base and one of the costliest model with demos."""
+            examples = [space.examples[index] for index in order[:PRICED_EXAMPLES]]
+            demos = {"demos": [dict(one) for one in space.demos[: space.shown]]} if space.shown else {}
+            states = [{**space.base, **demos, **({MODEL: model} if model else {})} for model in space.models or [""]]
+            base = await self._runner.price(space.base, examples, 0, True)
+            others = [
+                await self._runner.price(one, examples, space.shown, space.shows_labeled)
+                for one in states
+                if one != space.base
+            ]
+            return base + max([base, *others])
+
+        affordable = await affordable_runs(self._open_run, self._reserve.budget_usd, price)
+        self._sample = sample = sample_for(affordable, passes, whole.scored, whole.test)
+        self._test, self._runner.scored = self._test[: sample.test], sample.scored
+        if sample.scored < whole.scored:
+            self._order = order[: sample.scored]
+        if sample[:2] != whole[:2]:
+            warn = self._runner.warnings.add if request.in_process is None else log.warning
+            warn(
+                f"to fit the budget, candidates are scored on {sample.scored} of {whole.scored} examples and tested "
+                f"on {sample.test} of {whole.test}; a new run with a larger budget uses more"
+            )
+
     async def _search(self) -> None:
+        await self._fit_to_budget()
         candidates: Sequence[Candidate] = [Candidate(dict(self._space.base), note="base")]
         while candidates:
             self._strategy.learn(await self._try_all(dict(enumerate(candidates, len(self.done)))))
@@ -190,7 +239,10 @@ class Optimizer:
             candidates = list(await proposed if inspect.isawaitable(proposed) else proposed)
             if self._space.allows_larger and not affords_larger(self.done[0], self._first_budget_usd):
                 candidates = [one for one in candidates if one.note != LARGER_SET]
-            candidates = candidates[: self._max_trials - len(self.done)]
+            candidates = [
+                replace(one, collect=one.collect[: self._sample.taught]) if one.collect else one
+                for one in candidates[: self._max_trials - len(self.done)]
+            ]
         if self._request.wait_out_outages:  # otherwise the caller sees the failed trials in the result
             self._require_success(self._trials())
             await self._repeat_early_failures()
@@ -265,7 +317,10 @@ class Optimizer:
 
         def can_afford(rows: int, in_flight: int) -> bool:
             leader = entrants[race.leader] if is_racing else None
-            return not self.done or self._reserve.allows(rows, in_flight, self._runner.spent, entrants.values(), leader)
+            spent = self._runner.spent
+            return not self.done or self._reserve.allows(
+                rows, in_flight, spent, entrants.values(), leader, self._sample
+            )
 
         runner = RaceRunner(
             race,
@@ -359,7 +414,7 @@ class Optimizer:
         return number in self.done and not self.done[number].scores
 
     async def _run_in_full(self, number: int, candidate: Candidate, evaluation: BatchedEvaluation) -> Trial:
-        indexes = range(len(evaluation.examples))
+        indexes = range(len(candidate.collect)) if candidate.collect else self._order
         try:
             await evaluation.run(indexes)
         except AppError as error:
@@ -492,7 +547,7 @@ class Optimizer:
             trials=trials,
             strategy=self._request.strategy,
             train=len(self._space.demos),
-            examples=len(self._space.examples),
+            examples=len(self._order),
             evaluated=self._runner.evaluated,
             seconds=self._clock() - self._started,
             run=None if self._history is None else self._run_id,

@@ -22,7 +22,7 @@ from meshnode.evaluation.options import check_program_and_metric, validated
 from meshnode.evaluation.pinning import PINNED, Pins
 from meshnode.evaluation.request import PreparedRun, RunRequest, normalized
 from meshnode.evaluation.state_loading import state_as_object
-from meshnode.mesh import Mesh
+from meshnode.mesh import Member, Mesh
 from meshnode.optimization import registry
 from meshnode.optimization.base_state import default_base, on_listed_model, stored_settings
 from meshnode.optimization.data_split import Inputs, find_inputs, take_demos, take_test
@@ -38,9 +38,10 @@ from meshnode.optimization.reflective.precheck import check_reflection
 from meshnode.optimization.reflective.strategy import Gepa
 from meshnode.optimization.results import OptimizationProgress
 from meshnode.optimization.search_space import SEARCH_VERSION, Space, State, by_name, digest, domains
-from meshnode.optimization.search_versions import rules_of
-from meshnode.optimization.state_precheck import check_candidates, check_models, takes_state
+from meshnode.optimization.search_versions import SearchRules, rules_of
+from meshnode.optimization.state_precheck import check_candidates, check_models, shows_demos, takes_state
 from meshnode.optimization.strategies import Beam, Bootstrap, Genetic, RandomSearch, Strategy
+from meshnode.programs.adapters import Predictor
 from meshnode.programs.nearest_demos import NEAREST_FORMAT, retrieval_in
 from meshnode.programs.state_validation import MODEL
 from meshnode.storage.runs import NAME
@@ -50,6 +51,9 @@ log = structlog.get_logger("meshnode.optimization")
 MAX_TRIALS = "budget"  # the stored setting, under its name in earlier releases
 INPUTS, SEEN = "inputs", "seen_by_base"  # the stored `Inputs`
 ALLOWS_LARGER, FIRST_BUDGET = "larger_set", "first_budget_usd"  # stored, so that a resumed run tries the same kinds
+IGNORES_LABELED = "ignores_labeled_demos"  # stored for the same reason
+SAMPLING_LEVEL = 2  # the protocol level from which a node can take over a run of search version 5
+MAX_SCORED = 1000  # of the examples that a search divides by itself; more would add cost, and little precision
 
 
 class OptimizationRequest(RunRequest, frozen=True, kw_only=True):
@@ -183,7 +187,9 @@ async def prepare(
         max_trials = min(max_trials, size + 1)
     budget_usd = request.budget_usd if stored is None else stored.get(FIRST_BUDGET)
     details: dict[str, Any] = {MAX_TRIALS: max_trials, NAME: request.name, VERSION: version}
-    details |= {ALLOWS_LARGER: True, FIRST_BUDGET: budget_usd} if space.allows_larger else {}
+    details |= {ALLOWS_LARGER: True} if space.allows_larger else {}
+    details |= {FIRST_BUDGET: budget_usd} if space.allows_larger or space.rules.samples else {}
+    details |= {} if space.shows_labeled else {IGNORES_LABELED: True}
     if inputs is not None:
         details |= {INPUTS: list(inputs.names), SEEN: list(inputs.seen) or None}
     if pins and request.pin_variables and request.run is None:
@@ -231,20 +237,27 @@ async def _build_space(
     training = None if train is None else await read_all(train)
     test = None if request.test is None else await read_all(request.test)
     rules, inputs, reflects = rules_of(version), None, request.strategy == "gepa"
-    needs_train = max_demos > 0 or reflects
+    needs_train, predictors = max_demos > 0 or reflects, list[Predictor]()
     if rules.splits_by_inputs:
         if stored is not None:
             inputs = Inputs(stored[INPUTS], stored.get(SEEN, ()))
         else:
-            taken, own_demos = await _inputs_and_demos(mesh, program, request, check_s)
+            taken, own_demos, predictors = await _describe(mesh, program, request, check_s)
             inputs = find_inputs([*scored, *(test or ())], taken, [base, {"demos": own_demos}])
         pool = [] if (retrieval := retrieval_in(base)) is None else retrieval.examples
-        scored, training, test = _divide(scored, training, test, needs_train, request, inputs, pool)
+        scored, training, test = _divide(scored, training, test, needs_train, request, inputs, pool, rules)
     else:
         scored, training, test = _divide_by_rows(scored, training, test, needs_train, request, rules.holds_out)
     has_groups = rules.draws_evenly and max_demos > 0 and bool(training)
     # GEPA needs examples to reflect on that are not demos.
     allows_larger = rules.races_kinds and not request.is_limit_given and not (reflects and len(training) < 2 * LARGER)
+    is_ignored = IGNORES_LABELED in (stored or ())
+    if rules.skips_ignored and has_groups and predictors:
+        is_ignored = not shows_demos(predictors, {name for one in training for name in one})
+        if is_ignored and request.retrieve:
+            log.warning(
+                "the nearest examples are not tried: no predictor has an input and an output among their fields"
+            )
     space = Space(
         base=dict(base),
         demos=training,
@@ -258,6 +271,7 @@ async def _build_space(
         target=request.target,
         retrieves_by=inputs.names if inputs and request.retrieve else (),
         allows_larger=allows_larger if stored is None else ALLOWS_LARGER in stored,
+        shows_labeled=not is_ignored,
     )
     if not space.axes and not reflects:
         raise InvalidInput(
@@ -266,26 +280,33 @@ async def _build_space(
     return space, test, inputs
 
 
-async def _inputs_and_demos(
+async def _describe(
     mesh: Mesh, program: str, request: OptimizationRequest, check_s: float | None
-) -> tuple[Any, Any]:
-    """Return the fields that a program takes and the demos that it is built with; None if unknown."""
+) -> tuple[Any, Any, list[Predictor]]:
+    """Return the fields that a program takes, the demos that it is built with and its predictors, as far as known."""
     if (own := request.in_process) is not None:
-        return own.inputs, own.demos
+        return own.inputs, own.demos, own.predictors
     described: dict[str, Any] = {}
     with suppress(TimeoutError):
         async with asyncio.timeout(check_s):
             described = next(
                 (one for one in await inspect_program(mesh, program, request.tags) if one.get("inputs")), {}
             )
-    return described.get("inputs"), described.get("demos")
+    predictors = msgspec.convert(described.get("predictors") or [], list[Predictor])
+    return described.get("inputs"), described.get("demos"), predictors
 
 
 def _version_for(mesh: Mesh, newest: int | None) -> int:
     if newest is None:
         return SEARCH_VERSION
     nodes = [one for one in mesh.members() if one.role == "node" and one.state != "left"]
-    return min([newest, *(4 if one.format >= NEAREST_FORMAT else 3 if one.splits_by_inputs else 2 for one in nodes)])
+    return min([newest, *map(_newest_version_of, nodes)])
+
+
+def _newest_version_of(node: Member) -> int:
+    if node.format >= NEAREST_FORMAT:
+        return 5 if node.protocol_level >= SAMPLING_LEVEL else 4
+    return 3 if node.splits_by_inputs else 2
 
 
 def _divide(
@@ -296,6 +317,7 @@ def _divide(
     request: OptimizationRequest,
     inputs: Inputs,
     retrieved: Sequence[Example],
+    rules: SearchRules,
 ) -> tuple[list[Example], list[Example], list[Example]]:
     """Return the scoring set, the demo source and the test set. retrieved: the base's pool, never tested on."""
     seen, is_halved = set(inputs.seen), train is None and needs_train
@@ -314,7 +336,8 @@ def _divide(
     if is_halved:
         share = (0.5 - request.test_share) / (1 - request.test_share)  # of what the test has left
         count = max(request.max_demos, round(share * (len(examples) - len(test)))) if test else half
-        pool, train = take_demos(pool, inputs, count - len(shown), request.seed)
+        count = max(count - len(shown), len(pool) - MAX_SCORED if rules.samples else 0)
+        pool, train = take_demos(pool, inputs, count, request.seed)
         train += shown
     if given_test is None:
         return pool, train or [], unseen(test, ())

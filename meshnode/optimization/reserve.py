@@ -13,17 +13,18 @@ from meshnode.errors import BudgetUsedUp
 from meshnode.evaluation.batched import BatchedEvaluation
 from meshnode.evaluation.results import Spent
 from meshnode.models.limits.run_budget import account_of_run
+from meshnode.optimization.sampling import Sample
 
 MAX_SHARE = 0.5  # of the budget
 MARGIN = 1.15
 
 
 class Reserve:
-    """budget_usd: the run's own limit, if any. test: the number of test examples."""
+    """budget_usd: the run's own limit, if any."""
 
-    def __init__(self, run_id: str, budget_usd: float | None, test: int) -> None:
+    def __init__(self, run_id: str, budget_usd: float | None) -> None:
         self.budget_usd = budget_usd
-        self._run_id, self._test = run_id, test
+        self._run_id = run_id
 
     def allows(
         self,
@@ -32,6 +33,7 @@ class Reserve:
         spent: Spent | None,
         entrants: Iterable[BatchedEvaluation],
         leader: BatchedEvaluation | None,
+        sample: Sample,
     ) -> bool:
         """Return whether further rows of a race leave the reserve untouched."""
         if self.budget_usd is None or spent is None:
@@ -40,7 +42,7 @@ class Reserve:
         if len(prices) == 1 and leader is not None and in_flight:
             return False  # demos can make a candidate many times dearer than the base, so price one first
         price = MARGIN * max(prices, default=0.0)
-        reserved = 2 * self._test + (0 if leader is None else len(leader.examples) - len(leader.rows))
+        reserved = 2 * sample.test + (0 if leader is None else sample.scored - len(leader.rows))
         left = self.budget_usd - spent.usd - spent.unconfirmed_usd - min(price * reserved, MAX_SHARE * self.budget_usd)
         return not (reserved and price) or price * (rows + in_flight) <= left
 

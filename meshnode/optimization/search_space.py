@@ -58,6 +58,7 @@ class Space:
     target: if set, the cheapest state with this score is best.
     retrieves_by: the fields by which a candidate finds its nearest examples; empty for no such candidate.
     allows_larger: one candidate may exceed `max_demos`, which the user has not set.
+    shows_labeled: False if only a teacher's demos reach the program's prompts, as with ReAct.
     """
 
     base: State = field(default_factory=dict)
@@ -72,6 +73,7 @@ class Space:
     target: float | None = None
     retrieves_by: Sequence[str] = ()
     allows_larger: bool = False
+    shows_labeled: bool = True
 
     @property
     def rules(self) -> SearchRules:

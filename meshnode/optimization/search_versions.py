@@ -23,12 +23,15 @@ class SearchRules(NamedTuple):
     any_scale: bool = False  # otherwise a failure scores 0, and 1 is perfect
     finalists: float = 0.0  # see `drop_trailing`
     races_kinds: bool = False  # also tries the nearest examples and a larger set
+    samples: bool = False  # scores only as many examples as are useful and affordable
+    skips_ignored: bool = False  # tries no labeled demos that the program would leave out of its prompts
 
 
 RULES = {1: SearchRules()}
 RULES[2] = RULES[1]._replace(races=True, holds_out=True, draws_evenly=True, checks_candidates=True)
 RULES[3] = RULES[2]._replace(splits_by_inputs=True, any_scale=True, finalists=FINALISTS)
 RULES[4] = RULES[3]._replace(races_kinds=True)
+RULES[5] = RULES[4]._replace(samples=True, skips_ignored=True)
 
 
 def rules_of(version: int) -> SearchRules:

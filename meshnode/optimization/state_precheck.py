@@ -138,12 +138,19 @@ async def predictors_of(mesh: Mesh, program: str, tags: Mapping[str, str]) -> li
     return next((msgspec.convert(one, list[Predictor]) for one in found if one is not None), None)
 
 
+def shows_demos(predictors: Sequence[Predictor], fields: set[str], *, has_teacher: bool = False) -> bool:
+    """Return whether DSPy puts examples with these fields into any predictor's prompt. A teacher adds the outputs."""
+    return any(
+        one.name in fields or (fields & {*one.inputs} and (fields & {*one.outputs} or has_teacher))
+        for one in predictors
+    )
+
+
 def _why_demos_are_ignored(predictors: Sequence[Predictor], space: Space, *, has_teacher: bool) -> str | None:
-    """Return why DSPy would silently leave the demos out of every prompt, or None. A teacher adds the outputs."""
+    """Return why DSPy would silently leave the demos out of every prompt, or None."""
     fields = {name for demo in space.demos for name in demo}
-    for one in predictors:
-        if one.name in fields or (fields & {*one.inputs} and (fields & {*one.outputs} or has_teacher)):
-            return None
+    if shows_demos(predictors, fields, has_teacher=has_teacher):
+        return None
     wanted = "; ".join(f"{', '.join(one.inputs)} -> {', '.join(one.outputs)}" for one in predictors) or "there is none"
     return (
         f"no demo would reach the model: the examples have {', '.join(sorted(map(str, fields)))}, but a demo needs an "

@@ -8,6 +8,7 @@ import heapq
 import math
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from typing import Any
 
 import msgspec
@@ -15,7 +16,7 @@ import structlog
 
 from meshnode.core.serialization import pack
 from meshnode.core.text.json_text import to_json
-from meshnode.errors import InvalidInput
+from meshnode.errors import AppError, InvalidInput
 from meshnode.evaluation.batched import BatchedEvaluation
 from meshnode.evaluation.conditions import UNRECORDED, Conditions, mixed
 from meshnode.evaluation.coordinator import Settings
@@ -27,6 +28,7 @@ from meshnode.evaluation.scheduler.plan import SchedulerLimits
 from meshnode.mesh import Mesh
 from meshnode.optimization.request import OptimizationRequest
 from meshnode.optimization.results import merge_failures
+from meshnode.optimization.sampling import bootstrap_factor
 from meshnode.optimization.score_scale import demo_threshold, real_scores
 from meshnode.optimization.search_space import Candidate, State, Trial
 from meshnode.optimization.search_versions import SearchRules
@@ -65,7 +67,7 @@ class RunRateLimiter:
 class TrialRunner:
     """The evaluations of one run. on_change: called when one of them makes progress.
 
-    spent: by the whole run. warnings: those of all evaluations.
+    spent: by the whole run. warnings: those of all evaluations. scored: the examples of a trial that is complete.
     """
 
     def __init__(
@@ -81,6 +83,7 @@ class TrialRunner:
     ) -> None:
         self.spent: Spent | None = None
         self.warnings: set[str] = set()
+        self.scored = 0
         self._mesh, self._program, self._request, self._run, self._run_id = mesh, program, request, run, run_id
         self._pinned, self._on_change, self._rules = pinned, on_change, rules
         self._pace = RunRateLimiter(request.rate) if request.rate is not None else None
@@ -153,6 +156,23 @@ class TrialRunner:
             facts = (UNRECORDED,) if row.facts is None else row.facts
             self._conditions.add(one for one in facts if one[0] != "variables" or one[1] not in own)
 
+    async def price(
+        self, state: State, examples: Sequence[Mapping[str, Any]], demos: int, shows_labeled: bool
+    ) -> float:
+        """Return the dollars that a run of this state may cost, or 0 if that is unknown. Stores nothing.
+
+        demos, shows_labeled: see `bootstrap_factor`.
+        """
+        settings = msgspec.structs.replace(self.settings(state, 0), cache=False)
+        priced, before = BatchedEvaluation(self._mesh, self._program, examples, settings), self.spent
+        priced.on_change.append(lambda: self._changed(priced))
+        with suppress(AppError):  # the state's trial reports it
+            await priced.run(range(len(examples)))
+        usd = 0.0 if self._request.in_process else sum(priced.costs.values())
+        if self.spent is not None and (self._request.in_process or callable(self._request.metric)):
+            usd = max(usd, self.spent.usd - (before.usd if before else 0.0))  # rows lack a judge in this process
+        return usd / len(examples) * bootstrap_factor(priced, demos, shows_labeled=shows_labeled)
+
     def slots(self) -> int:
         """Return the number of worker slots that can run the program."""
         return slots_for(self._mesh, self._program, self._request.tags)
@@ -200,7 +220,7 @@ class TrialRunner:
             demos=self._solved(evaluation.examples, rows, earlier) if candidate.collect else [],
             error=errors[0] if errors else "",
             failures=merge_failures({error: 1} for error in errors),
-            dropped=len(rows) < len(evaluation.examples),
+            dropped=len(rows) < (len(candidate.collect) or self.scored),
             scores={} if candidate.collect else {row.index: row.score for row in rows},
             feedback={} if candidate.collect else {row.index: _feedback(row)[:FEEDBACK_CHARACTERS] for row in worst},
             cost_usd=round(math.fsum(costs), 9) if costs else None,

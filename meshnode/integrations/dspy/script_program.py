@@ -41,6 +41,7 @@ from meshnode.models.limits.prices import cost_of
 from meshnode.optimization.reflective import WIDTH
 from meshnode.optimization.reflective.reflection_tasks import CUT_OFF, Reflection
 from meshnode.optimization.search_space import State, digest
+from meshnode.programs.adapters import Predictor
 from meshnode.programs.nearest_demos import fixed_demos, retrieval_in
 from meshnode.programs.state_validation import MODEL
 from meshnode.programs.tasks.observation import TaskObserver, TaskOptions, fact
@@ -72,6 +73,10 @@ class ScriptProgram:
         self.slots = slots
         self.inputs: list[str] = []
         self.demos = [_as_row(demo) for one in named_predictors(student).values() for demo in one.demos]
+        self.predictors = [
+            Predictor(name, list(one.signature.input_fields), list(one.signature.output_fields), "", 0)
+            for name, one in student.named_predictors()
+        ]
         self.unpriced = [name for name, lm in models.items() if cost_of(usage.Use(lm.model, 1)) is None]
         self._student, self._metric, self._models, self._reflection_lm = student, metric, models, reflection_lm
         self._arguments = next((count for count in (2, 3, 5) if _takes(metric, count)), 0)

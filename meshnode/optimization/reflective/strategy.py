@@ -220,4 +220,5 @@ class Gepa:
         return texts if self._has_predictors else texts[ONLY]
 
     def _scores_of(self, trial: Trial) -> list[float]:
-        return [trial.scores.get(index, trial.score / 100) for index in range(len(self._space.examples))]
+        indexes = sorted(self._trials[0].scores) or range(len(self._space.examples))  # a budget may limit them
+        return [trial.scores.get(index, trial.score / 100) for index in indexes]

@@ -182,3 +182,56 @@ def test_only_reflection_needs_a_recent_gepa(router, monkeypatch):
     with pytest.raises(meshnode.ConfigError, match="reflection needs gepa"):
         Optimize(routed, reflection_lm=router.lm("writer")).compile(dspy.Predict("ticket -> team"), **DATA)
     assert not router.bodies
+
+
+@pytest.mark.parametrize("extra", ["retrieve", "lms", "reflection_lm", "judge"])
+def test_a_budget_gives_a_tested_result_on_any_number_of_examples(router, extra):
+    def judged(example, prediction):
+        router.lm("gpt-4o")("Is it about topic0?")
+        return routed(example, prediction)
+
+    options = {
+        "retrieve": {"retrieve": True},
+        "lms": {"lms": [router.lm("gpt-4o-mini"), router.lm("gpt-4o")], "budget_usd": 0.2},
+        "reflection_lm": {"reflection_lm": router.lm("writer"), "max_demos": 0},
+        "judge": {"metric": judged, "budget_usd": 0.05},
+    }[extra]
+    optimizer = Optimize(**{"metric": routed, "budget_usd": 0.01, **SMALL, **options})
+    report = optimizer.compile(dspy.Predict("ticket -> team"), trainset=tickets(0, 4000)).report
+    assert (report.score, report.held_out.established) == (100, True)
+
+
+class Reporting(dspy.Module):
+    def __init__(self):
+        self.report = dspy.Predict("ticket -> team")
+
+    def forward(self, ticket):
+        return self.report(ticket=ticket)
+
+
+@pytest.mark.parametrize("kind", [Optimize, GEPA])
+def test_a_programs_own_report_stays(router, kind):
+    options = SMALL if kind is Optimize else {"reflection_lm": router.lm("writer"), "max_metric_calls": 12}
+    best = kind(routed, **options).compile(Reporting(), **DATA)
+    assert (best(ticket="on topic1").team, best.mesh_report.score) == ("team1", 100)
+
+
+def test_a_second_search_replaces_the_report(router):
+    first = Optimize(routed, max_trials=1).compile(dspy.Predict("ticket -> team"), **DATA)
+    assert (first.report.score, Optimize(routed, **SMALL).compile(first, **DATA).report.score) == (0, 100)
+
+
+class Indirect(dspy.Module):
+    """Like ReAct, it has no predictor that outputs the examples' label."""
+
+    def __init__(self):
+        self.step = dspy.Predict("ticket -> team")
+
+    def forward(self, ticket):
+        return dspy.Prediction(desk=self.step(ticket=ticket).team)
+
+
+def test_labeled_demos_that_no_prompt_would_show_are_not_tried(router):
+    data = [dspy.Example(ticket=one.ticket, desk=one.team).with_inputs("ticket") for one in tickets(0, 80)]
+    optimizer = Optimize(lambda example, prediction: example.desk == prediction.desk, retrieve=True, max_trials=2)
+    assert [one["note"] for one in optimizer.compile(Indirect(), trainset=data).report.trials] == ["base", "teacher"]
