@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from consensus.machines.rounds import MAX_VALIDATORS
+from meshnode.evaluation.racing import FIRST_BATCH
 from meshnode.optimization.demos.round_spec import MAX_SCORED, RUNS
 from meshnode.optimization.held_out import MIN_TEST
 
@@ -12,6 +13,9 @@ SOURCES_PER_DEMO, MIN_SOURCES, MAX_SOURCES = 4, 24, 96
 SETUP_RUNS = 2  # on each node: one checks that the program works there, and one detects DSPy
 BASE_RUNS = 400  # a search makes these (fewer on a tiny data set), and RUNS_PER_EXAMPLE for each example
 RUNS_PER_EXAMPLE = 4
+MIN_SAMPLE = 4 * MIN_TEST  # the fewest examples that have a held-out test
+BUDGET_SHARE = 0.85  # the rest covers an error in the price
+TEACHER_COST = 2  # in runs; its prompt has twice the demos
 
 
 def held_out_count(examples: int, share: float = TEST_SHARE) -> int:
@@ -31,6 +35,17 @@ def search_budget(examples: int, nodes: int, runs: int) -> int:
     useful = min(BASE_RUNS, examples**2 // 8) + RUNS_PER_EXAMPLE * min(examples, MAX_SCORED)
     f = (nodes - 1) // 3
     return max(1, min(useful, runs * (nodes - f) // (2 * f + 1)))
+
+
+def fit_to_budget(affordable: float, examples: int, nodes: int, k: int, runs: int, share: float) -> tuple[int, int]:
+    """Return the examples to use and the scoring runs of each node, for a budget of so many runs in all."""
+    left = int(BUDGET_SHARE * affordable) - SETUP_RUNS * nodes
+    whole = estimated_runs(examples, nodes, k, runs, scores_vary=True, test_share=share)
+    if whole + (TEACHER_COST - 1) * source_count(examples, k) <= left:
+        return examples, runs
+    used = min(examples, max(MIN_SAMPLE, left // (RUNS_PER_EXAMPLE + 1)))
+    left -= TEACHER_COST * source_count(used, k) + 2 * held_out_count(used, share)
+    return used, min(runs, max(FIRST_BATCH, left // nodes))
 
 
 def estimated_runs(

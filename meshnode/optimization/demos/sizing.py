@@ -1,0 +1,79 @@
+"""Shrinks a selection to what its dollar budget covers; see `meshnode.optimization.sampling`."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from typing import Any
+
+from msgspec.structs import replace
+
+from consensus.machines.ledger import NANO
+from consensus.machines.rounds import MAX_VALIDATORS
+from meshnode.core.serialization import pack
+from meshnode.errors import AppError
+from meshnode.evaluation.batched import BatchedEvaluation
+from meshnode.evaluation.racing import shuffled
+from meshnode.evaluation.run_writer import OpenRun
+from meshnode.evaluation.scheduler.eligible_nodes import can_run
+from meshnode.mesh import Mesh
+from meshnode.models.limits.run_budget import account_of_run
+from meshnode.optimization.demos.estimate import MIN_SAMPLE, fit_to_budget, held_out_count
+from meshnode.optimization.demos.program_runner import finishes
+from meshnode.optimization.demos.request import SelectionRequest
+from meshnode.optimization.demos.round_evaluations import RoundEvaluations
+from meshnode.optimization.demos.round_spec import RoundSpec
+from meshnode.optimization.sampling import PRICED_EXAMPLES, affordable_runs, bootstrap_factor
+from meshnode.optimization.state_precheck import predictors_of, shows_demos
+from meshnode.programs.tasks.run_context import current_run
+
+SAMPLED = "to fit the budget, the search was shortened and used {} of {} examples; start a new run to spend more"
+
+
+async def fitted(
+    mesh: Mesh,
+    spec: RoundSpec,
+    request: SelectionRequest,
+    train: Sequence[Mapping[str, Any]],
+    run: OpenRun | None,
+    until: float,
+) -> RoundSpec:
+    """Return the specification with as many examples and runs as are affordable. until: ends the pricing."""
+    if spec.examples <= MIN_SAMPLE:
+        return spec
+    drawn = [train[index] for index in shuffled(len(train), spec.seed)]
+    resumed = None if run is None else run.resumed_from
+
+    async def price() -> float:
+        if resumed is not None and await asyncio.to_thread(resumed.load_checkpoint, spec.run):
+            return 0.0  # it has decided without a sample
+        evaluations = RoundEvaluations(mesh, spec, "auto")
+        settings = replace(evaluations.settings, state=evaluations.state({"demos": drawn[-request.k :]}), cache=False)
+        priced = BatchedEvaluation(mesh, spec.program, drawn[:PRICED_EXAMPLES], settings)
+        with suppress(AppError):  # the round reports it
+            await finishes(priced.run(range(len(priced.examples))), until)
+        if not priced.costs:
+            return 0.0
+        predictors = await predictors_of(mesh, spec.program, spec.tags)
+        shows_labeled = not predictors or shows_demos(predictors, set(drawn[0]))
+        mean = sum(priced.costs.values()) / len(priced.costs)
+        return mean * bootstrap_factor(priced, request.k, shows_labeled=shows_labeled)
+
+    budget_usd = request.budget_usd or _enclosing_budget(mesh, spec)
+    if budget_usd is None and resumed is None:
+        return spec
+    nodes = min(MAX_VALIDATORS, max(1, sum(can_run(one, spec.program, spec.tags) for one in mesh.members())))
+    affordable = await affordable_runs(run, budget_usd, price)
+    used, runs = fit_to_budget(affordable, spec.examples, nodes, request.k, spec.runs, request.test_share)
+    if used < spec.examples:
+        spec = replace(spec, train=pack(drawn[: used - held_out_count(used, request.test_share)]), examples=used)
+    return replace(spec, runs=runs)
+
+
+def _enclosing_budget(mesh: Mesh, spec: RoundSpec) -> float | None:
+    """Return that of a detached run or a session. A job's does not count: another budget must not prevent a replay."""
+    if current_run().job is not None:
+        return None
+    rules = mesh.state.machine.ledger.rules(account_of_run(spec.account))
+    return current_run().budget_usd or (rules.money / NANO if rules is not None and rules.money else None)
