@@ -46,7 +46,7 @@ async def fitted(
     resumed = None if run is None else run.resumed_from
 
     async def price() -> float:
-        if resumed is not None and await asyncio.to_thread(resumed.load_checkpoint, spec.run):
+        if resumed is not None and await asyncio.to_thread(resumed.load_checkpoint, spec.run) is not None:
             return 0.0  # it has decided without a sample
         evaluations = RoundEvaluations(mesh, spec, "auto")
         settings = replace(evaluations.settings, state=evaluations.state({"demos": drawn[-request.k :]}), cache=False)
