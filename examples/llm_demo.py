@@ -3,8 +3,8 @@
 1. Serve SmolLM2 with Ollama (ollama.py) if that is installed, and otherwise with llama.cpp (llama.py).
 2. Start three nodes that offer the model and run the program in intents/app.py.
 3. Submit a search for demos as a detached run, and kill the node that coordinates it after the first trial.
-4. Print the held-out scores of the base, of random demos and of the result. Exit with code 1 unless the result beats
-   the base.
+4. Print the held-out scores of the base and the result, and the mean of several random sets of demos. Exit with code 1
+   unless the result beats the base.
 """
 
 from __future__ import annotations
@@ -26,6 +26,7 @@ from meshnode.optimization.results import OptimizationResult
 APP = "examples.intents.app:app"
 NODES = ("node-1", "node-2", "node-3")
 SEED = 0
+RANDOM_SETS = 6
 STALL_S = 900.0  # for one trial, or the held-out examples
 
 
@@ -50,17 +51,17 @@ async def _run(directory: Path, report: Report) -> int:
         config = meshnode.Config(name="laptop", port=0, role="client", http=False, seeds=(seed,), app=APP, workers=0)
         async with meshnode.Node(config, app=task.app) as laptop:
             found = await _optimize_and_kill(laptop, nodes, task.Split(train, dev, test), report)
-            states = {
-                "no demos": {},
-                "random demos": {"demos": random.Random(SEED).sample(train, task.DEMOS)},
-                "the result": found.state,
+            scores = {  # the mesh's cache has their responses
+                name: await laptop.evaluate(task.PROGRAM, test, metric="exact", state=state)
+                for name, state in (("no demos", {}), ("the result", found.state))
             }
-            scores = {}
-            for name, state in states.items():  # the mesh's cache has the responses for the first and the last
-                scores[name] = await laptop.evaluate(task.PROGRAM, test, metric="exact", state=state)
+            rng, random_sets = random.Random(SEED), []
+            for first in range(RANDOM_SETS):  # each gets a part of the examples, so that they cost no more than one set
+                state, part = {"demos": rng.sample(train, task.DEMOS)}, test[first::RANDOM_SETS]
+                random_sets.append(await laptop.evaluate(task.PROGRAM, part, metric="exact", state=state))
     assert found.held_out is not None
-    report.llm_scores(scores, found.held_out, time.monotonic() - began)
-    if any(result.failed for result in scores.values()):
+    report.llm_scores(scores, [one.score for one in random_sets], found.held_out, time.monotonic() - began)
+    if any(result.failed for result in (*scores.values(), *random_sets)):
         raise Failed("some held-out examples have failed")
     if found.held_out.difference <= 0:
         raise Failed("the optimized program scores no higher")

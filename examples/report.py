@@ -6,6 +6,7 @@ import contextlib
 import sys
 import textwrap
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from statistics import fmean
 from typing import TYPE_CHECKING, Any
 
 from rich import box
@@ -283,16 +284,24 @@ class Report:
         """Report that a search has lost its coordinator."""
         self._line("", f"[red]{name} (pid {pid}) got SIGKILL[/red]")
 
-    def llm_scores(self, scores: Mapping[str, EvaluationResult], held_out: HeldOut, seconds: float) -> None:
-        """Print the held-out scores, and the result's paired improvement over the base."""
+    def llm_scores(
+        self, scores: Mapping[str, EvaluationResult], random_sets: Sequence[float], held_out: HeldOut, seconds: float
+    ) -> None:
+        """Print the held-out scores, and the result's improvement over the base and over the mean random set."""
         self._console.print()
         for position, (name, result) in enumerate(scores.items()):
             low, high = result.interval or (0.0, 100.0)
             text = f"{name:<14}{result.score:5.1f}  (95 % interval {low:.1f} to {high:.1f})"
             self._line("" if position else "held out", text)
+        mean = fmean(random_sets)
+        self._line(
+            "", f"{'random demos':<14}{mean:5.1f}  (mean of {len(random_sets)} sets, each on a part of the examples)"
+        )
         low, high = held_out.difference_interval
         verdict = "established" if held_out.established else "not established"
-        self._line("improvement", f"{held_out.difference:+.1f} over no demos ({low:+.1f} to {high:+.1f}); {verdict}")
+        self._line("improvement", f"{held_out.score - mean:+.1f} over the mean of the random sets")
+        self._line("", f"{held_out.difference:+.1f} over no demos ({low:+.1f} to {high:+.1f}); {verdict}")
+        self._line("", "constrained decoding lowers the score without demos, and so inflates that difference")
         self._line("time", f"{seconds:.0f} s")
 
     def _line(self, label: str, text: str) -> None:

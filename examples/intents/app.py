@@ -1,7 +1,8 @@
 """Names the intent of a request with the mesh's model "small".
 
-The output is constrained to the labels, so a program without demos cannot lose on format. The 120 requests in
-requests.csv were written and labeled by a language model. INTENTS replaces the labels, for other data.
+The output is constrained to the labels, since without demos the model would respond to the request instead. The
+constraint chooses one token at a time, which often misses the likeliest label; see docs/benchmarks.md. The 120 requests
+in requests.csv were written and labeled by a language model. INTENTS replaces the labels, for other data.
 """
 
 from __future__ import annotations
