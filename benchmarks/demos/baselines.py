@@ -1,4 +1,4 @@
-"""The alternatives to a search of ours: one random set of demos, and random search."""
+"""The alternatives to a search of ours: no demos, one random set of them, and random search."""
 
 from __future__ import annotations
 
@@ -6,27 +6,28 @@ import random
 from collections.abc import Sequence
 from statistics import fmean
 
-from benchmarks.demos.classifier import Classifier
 from benchmarks.demos.public_tasks import Example, Problem
+from benchmarks.demos.small_model import SmallModel
+from meshnode.evaluation.metrics import exact
 
 K = 8
 RANDOM_SETS = 10
 VALIDATION = 40
 
 
-def accuracy(model: Classifier, problem: Problem, demos: Sequence[Example], examples: Sequence[Example]) -> float:
-    answers = model.classify(problem.labels, demos, [one["text"] for one in examples])
-    return 100 * fmean(answer == one["answer"] for answer, one in zip(answers, examples, strict=True))
+def accuracy(model: SmallModel, problem: Problem, demos: Sequence[Example], examples: Sequence[Example]) -> float:
+    answers = model.answer(problem, demos, [one["text"] for one in examples])
+    return 100 * fmean(exact(one, {"answer": answer}) for answer, one in zip(answers, examples, strict=True))
 
 
-def random_set(model: Classifier, problem: Problem) -> float:
+def random_set(model: SmallModel, problem: Problem) -> float:
     """Return the expected test score of one random set. Each of several sets gets a part of the test examples."""
     rng = random.Random(f"sets {problem.seed}")
     parts = (problem.test[first::RANDOM_SETS] for first in range(RANDOM_SETS))
     return fmean(accuracy(model, problem, rng.sample(problem.train, K), part) for part in parts)
 
 
-def random_search(model: Classifier, problem: Problem, calls: int) -> float:
+def random_search(model: SmallModel, problem: Problem, calls: int) -> float:
     """Return the test score of the best of as many random sets as at least `calls` can validate."""
     rng = random.Random(f"search {problem.seed}")
     validation, source = problem.train[:VALIDATION], problem.train[VALIDATION:]

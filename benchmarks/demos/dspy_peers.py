@@ -22,9 +22,9 @@ import torch
 from transformers import AutoModel, AutoTokenizer
 
 from benchmarks.demos.baselines import VALIDATION, K
-from benchmarks.demos.classifier import Classifier
-from benchmarks.demos.public_tasks import LABELS, sample
+from benchmarks.demos.public_tasks import LABELS, Problem, sample
 from benchmarks.demos.real_model import SEEDS, paired
+from benchmarks.demos.small_model import SmallModel
 from meshnode.dspy import Optimize, load
 
 EMBEDDER = "sentence-transformers/all-MiniLM-L6-v2"
@@ -32,13 +32,13 @@ SIGNATURE = "text -> answer"
 
 
 class PlainPrompt(dspy.Adapter):
-    def __init__(self, model: Classifier, labels: tuple[str, ...]) -> None:
+    def __init__(self, model: SmallModel, problem: Problem) -> None:
         super().__init__()
-        self._model, self._labels, self._lock = model, labels, threading.Lock()
+        self._model, self._problem, self._lock = model, problem, threading.Lock()
 
     def __call__(self, _lm, *, demos, inputs, **_):
         with self._lock:
-            return [{"answer": self._model.classify(self._labels, demos, [inputs["text"]])[0]}]
+            return [{"answer": self._model.answer(self._problem, demos, [inputs["text"]])[0]}]
 
 
 def same(example, prediction, _trace=None) -> bool:
@@ -49,6 +49,10 @@ def ours(train: list):
     with tempfile.TemporaryDirectory() as folder:
         Optimize(same, retrieve=True).compile(dspy.Predict(SIGNATURE), trainset=train).save(f"{folder}/best.json")
         return load(dspy.Predict(SIGNATURE), f"{folder}/best.json")
+
+
+def no_demos(_train: list):
+    return dspy.Predict(SIGNATURE)
 
 
 def random_search(train: list):
@@ -69,12 +73,12 @@ def knn_few_shot(train: list):
 
 
 def main(data: Path) -> None:
-    model, scores = Classifier(data / "answers.db"), defaultdict(list)
+    model, scores = SmallModel(data / "answers.db"), defaultdict(list)
     for task in LABELS:
         problem = sample(data, task, SEEDS[0], model.token_of)
         train = [dspy.Example(one).with_inputs("text") for one in problem.train]
-        dspy.configure(lm=dspy.BaseLM("smollm2"), adapter=PlainPrompt(model, problem.labels))
-        for method in (ours, random_search, knn_few_shot):
+        dspy.configure(lm=dspy.BaseLM("smollm2"), adapter=PlainPrompt(model, problem))
+        for method in (ours, no_demos, random_search, knn_few_shot):
             model.calls = model.tokens = 0
             with contextlib.redirect_stdout(io.StringIO()), contextlib.redirect_stderr(io.StringIO()):
                 program = method(train)
@@ -82,7 +86,7 @@ def main(data: Path) -> None:
                 score = 100 * fmean(program(text=one["text"]).answer == one["answer"] for one in problem.test)
             scores[method].append(score)
             print(f"{task}, {method.__name__}: {score:.1f}; {cost}", flush=True)
-    for rival in (random_search, knn_few_shot):
+    for rival in (no_demos, random_search, knn_few_shot):
         print(f"over {rival.__name__}:", paired([a - b for a, b in zip(scores[ours], scores[rival], strict=True)]))
 
 

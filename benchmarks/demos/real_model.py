@@ -1,9 +1,11 @@
-"""Test scores of demo selection and `optimize` on SmolLM2, beside a random set and random search with equal calls.
+"""Test scores of demo selection and the optimizer on SmolLM2, beside no demos, a random set and random search.
 
-    python -m benchmarks.demos.real_model DATA [--methods select optimize retrieve] [--seeds 101 102 103 104]
+    python -m benchmarks.demos.real_model DATA [--tasks disfl snips] [--seeds 101 102] [--test 100]
 
-DATA holds the files of `public_tasks`, and gets the model's answers. Three nodes run each method with its defaults.
-Needs torch, safetensors and tokenizers, and about three CPU-minutes for each of the 16 problems.
+DATA holds the files of `public_tasks`, and gets the model's answers. Three nodes run each method with its defaults, the
+optimizer with those of `Optimize(retrieve=True)`. Random search gets at least the calls of the method that it is
+compared with. Intervals are across tasks, because the seeds of a task share its peculiarities.
+Needs torch, safetensors and tokenizers, and several CPU-minutes for each task and seed.
 """
 
 from __future__ import annotations
@@ -20,22 +22,23 @@ from statistics import fmean, stdev
 
 import meshnode
 from benchmarks.demos import baselines, label_app
-from benchmarks.demos.classifier import Classifier
-from benchmarks.demos.public_tasks import LABELS, Problem, sample
+from benchmarks.demos.public_tasks import TASKS, TEST, Problem, sample
+from benchmarks.demos.small_model import SmallModel
 from meshnode.core.logs import configure_logs
 from tests.support.waiting import until
 
-METHODS = ("select", "optimize", "retrieve")
+METHODS = ("select", "optimize")
+RIVALS = {"none": "no demos", "set": "a random set", "search": "random search"}
 SEEDS = (101, 102, 103, 104)  # development uses seeds from 0
-T_95 = {1: 12.706, 2: 4.303, 3: 3.182, 5: 2.571, 7: 2.365, 11: 2.201, 15: 2.131, 30: 2.042}  # by degrees of freedom
+T_95 = {1: 12.706, 2: 4.303, 3: 3.182, 4: 2.776, 5: 2.571}  # by degrees of freedom
 TIMEOUT_S = 3600.0
 
 
 class ModelServer:
     """Batches the waiting requests that have the same demos."""
 
-    def __init__(self, model: Classifier) -> None:
-        self.model, self.labels, self.idle = model, (), asyncio.Lock()
+    def __init__(self, model: SmallModel) -> None:
+        self.model, self.problem, self.idle = model, None, asyncio.Lock()
         self._queue: list[tuple[dict, asyncio.StreamWriter]] = []
 
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -47,9 +50,7 @@ class ModelServer:
             demos = self._queue[0][0]["demos"]
             batch = [one for one in self._queue if one[0]["demos"] == demos]
             self._queue = [one for one in self._queue if one not in batch]
-            answers = await asyncio.to_thread(
-                self.model.classify, self.labels, demos, [one["text"] for one, _ in batch]
-            )
+            answers = await asyncio.to_thread(self.model.answer, self.problem, demos, [one["text"] for one, _ in batch])
             for (_, waiting), answer in zip(batch, answers, strict=True):
                 waiting.write(answer.encode())
                 waiting.close()
@@ -57,20 +58,23 @@ class ModelServer:
 
 async def measure(node: meshnode.Node, server: ModelServer, problem: Problem, method: str) -> dict:
     model, options = server.model, {"seed": problem.seed, "task_timeout_s": TIMEOUT_S}
-    server.labels, model.calls, model.tokens = problem.labels, 0, 0
+    server.problem, model.calls, model.tokens = problem, 0, 0
     if method == "select":
         chosen = await node.demos.select("label", problem.train, **options)
         assert chosen.decided == "mesh", chosen.reason
         state, winner = {"demos": chosen.demos}, "fixed set"
     else:
-        found = await node.optimize("label", problem.train, retrieve=method == "retrieve", **options)
+        found = await node.optimize("label", problem.train, strategy="bootstrap", retrieve=True, **options)
         state, winner = found.state, next(kind for kind, one in found.kinds.items() if one.trial == found.best)
+        if found.held_out.difference < 0:  # `Optimize` then keeps the base
+            state, winner = {}, "base"
     async with server.idle:
         row = {"winner": winner, "calls": model.calls, "tokens": model.tokens}
     tested = await node.evaluate("label", problem.test, state=state, task_timeout_s=TIMEOUT_S)
     assert not tested.failed
     async with server.idle:
         row |= {"score": tested.score, "served": (model.tokens - row["tokens"]) / (model.calls - row["calls"])}
+        row["none"] = await asyncio.to_thread(baselines.accuracy, model, problem, [], problem.test)
         row["set"] = await asyncio.to_thread(baselines.random_set, model, problem)
         row["search"] = await asyncio.to_thread(baselines.random_search, model, problem, row["calls"])
     print(problem.task, problem.seed, method, json.dumps(row), flush=True)
@@ -79,20 +83,25 @@ async def measure(node: meshnode.Node, server: ModelServer, problem: Problem, me
 
 def paired(differences: list[float]) -> str:
     """Format a mean difference with its 95 % interval, and count its losses."""
-    freedom = max(known for known in T_95 if known < len(differences))
-    margin = T_95[freedom] * stdev(differences) / math.sqrt(len(differences))
+    margin = T_95[len(differences) - 1] * stdev(differences) / math.sqrt(len(differences))
     return f"{fmean(differences):+.1f} ± {margin:.1f}, loses {sum(one < -0.01 for one in differences)}"
 
 
-def report(method: str, rows: list[dict]) -> str:
-    gains = [paired([row["score"] - row[rival] for row in rows]) for rival in ("set", "search")]
-    costs = [f"{fmean(row[name] for row in rows):,.0f}" for name in ("calls", "tokens", "served")]
-    return " | ".join(["", method, f"{fmean(row['score'] for row in rows):.1f}", *gains, *costs, ""]).strip()
+def report(method: str, rows_by_task: dict[str, list[dict]]) -> None:
+    """Print each task's means over its seeds, and the paired differences across the tasks."""
+    for name in ("score", *RIVALS, "calls", "tokens", "served"):
+        means = {task: fmean(row[name] for row in rows) for task, rows in rows_by_task.items()}
+        cells = ", ".join(f"{task} {mean:.1f}" for task, mean in means.items())
+        print(f"{method}, {RIVALS.get(name, name)}: {cells}; mean {fmean(means.values()):.1f}")
+    for rival, title in RIVALS.items() if len(rows_by_task) > 1 else ():
+        gains = [fmean(row["score"] - row[rival] for row in rows) for rows in rows_by_task.values()]
+        print(f"{method} over {title}: {paired(gains)}")
 
 
-async def run(data: Path, methods: list[str], seeds: list[int]) -> None:
-    server = ModelServer(Classifier(data / "answers.db"))
-    problems = [sample(data, task, seed, server.model.token_of) for seed in seeds for task in LABELS]
+async def run(data: Path, tasks: list[str], seeds: list[int], test: int) -> None:
+    server = ModelServer(SmallModel(data / "answers.db"))
+    problems = [sample(data, task, seed, server.model.token_of) for seed in seeds for task in tasks]
+    rows: dict[str, dict[str, list[dict]]] = {method: {task: [] for task in tasks} for method in METHODS}
     async with AsyncExitStack() as stack:
         folder = stack.enter_context(tempfile.TemporaryDirectory())
         os.environ.update({label_app.SOCKET: f"{folder}/model", "MESHNODE_RUNS": f"sqlite:///{folder}/runs.db"})
@@ -103,22 +112,22 @@ async def run(data: Path, methods: list[str], seeds: list[int]) -> None:
             config = meshnode.Config(name=name, port=0, http=False, workers=1, seeds=seed, gossip_profile="wan")
             nodes.append(await stack.enter_async_context(meshnode.Node(config, app=f"{label_app.__name__}:app")))
         await until(lambda: sum(bool(one.slots) for one in nodes[0].members()) == len(nodes), "the workers")
-        for method in methods:
-            rows = [await measure(nodes[0], server, problem, method) for problem in problems]
-            print(
-                "| method | score | over a random set | over random search | calls | tokens | tokens per call served |"
-            )
-            print(report(method, rows), flush=True)
+        for problem in (one._replace(test=one.test[:test]) for one in problems):
+            for method in METHODS:
+                rows[method][problem.task].append(await measure(nodes[0], server, problem, method))
+    for method in METHODS:
+        report(method, rows[method])
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("data", type=Path)
-    parser.add_argument("--methods", nargs="+", choices=METHODS, default=METHODS)
+    parser.add_argument("--tasks", nargs="+", choices=TASKS, default=TASKS)
+    parser.add_argument("--test", type=int, default=TEST, help="test examples to use")
     parser.add_argument("--seeds", nargs="+", type=int, default=SEEDS)
     options = parser.parse_args()
     configure_logs("error")
-    asyncio.run(run(options.data, options.methods, options.seeds))
+    asyncio.run(run(options.data, options.tasks, options.seeds, options.test))
 
 
 if __name__ == "__main__":

@@ -1,7 +1,7 @@
-"""SmolLM2 as a few-shot classifier, fast enough for one CPU core. Needs torch, safetensors and tokenizers.
+"""SmolLM2 with a few-shot prompt, fast enough for one CPU core. Needs torch, safetensors and tokenizers.
 
 A model server would compute each prompt on its own. Here the prompts of a batch form a tree of tokens, so that a shared
-prefix is computed once, and only the labels' logits are computed. Answers are saved, so a benchmark can be resumed.
+prefix is computed once. Answers are saved, so a benchmark can be resumed.
 """
 
 from __future__ import annotations
@@ -19,14 +19,17 @@ from safetensors.torch import load_file
 from tokenizers import Tokenizer
 from torch.nn import functional
 
-from benchmarks.demos.public_tasks import Example
+from benchmarks.demos.public_tasks import Example, Problem
 
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 BATCH = 32
 CACHED_PREFIXES = 96
+MAX_ANSWER_TOKENS = 20
+DRAFT_TOKENS = 4
 
 Tokens = tuple[int, ...]
 Cache = list[tuple[torch.Tensor, torch.Tensor]]  # the keys and values of each layer
+Tree = dict[Tokens, list[int]]  # the positions of each continuation's tokens in a cache
 
 
 class Llama:
@@ -38,6 +41,7 @@ class Llama:
         self._dtype = torch.bfloat16 if torch.cpu._is_avx512_bf16_supported() else torch.float32
         self._weights = load_file(folder / "model.safetensors")
         self.embeddings = self._weights["model.embed_tokens.weight"].float()
+        self._output = torch.ops.mkldnn._reorder_linear_weight(self.embeddings.to(self._dtype), 128)
         self._heads, self._kv_heads = config["num_attention_heads"], config["num_key_value_heads"]
         self._width, self._epsilon = config["hidden_size"] // self._heads, config["rms_norm_eps"]
         self._frequencies = config["rope_theta"] ** -(torch.arange(0, self._width, 2) / self._width)
@@ -58,16 +62,23 @@ class Llama:
     def _norm(self, rows: torch.Tensor, weight: torch.Tensor) -> torch.Tensor:
         return functional.rms_norm(rows, weight.shape, weight, self._epsilon)
 
+    def likeliest(self, hidden: torch.Tensor) -> list[int]:
+        return self._linear(hidden, self._output).argmax(1).tolist()
+
     @torch.inference_mode()
-    def extend(self, cache: Cache, branches: Sequence[Tokens]) -> tuple[torch.Tensor, Cache]:
-        """Return the last hidden state of each continuation, and a cache that goes on with the first of them."""
-        known = cache[0][0].shape[1] if cache else 0
-        paths = dict.fromkeys(branch[: end + 1] for branch in branches for end in range(len(branch)))
+    def extend(self, cache: Cache, branches: Sequence[Tokens], tree: Tree) -> tuple[torch.Tensor, Cache]:
+        """Return the last hidden state of each continuation, and a cache that goes on with the first of them.
+
+        tree: the continuations that the cache already ends with. It gains the new ones.
+        """
+        known = (cache[0][0].shape[1] if cache else 0) - len(tree)
+        steps = dict.fromkeys(branch[: end + 1] for branch in branches for end in range(len(branch)))
+        paths = [path for path in steps if path not in tree]
         row_of = {path: row for row, path in enumerate(paths)}
-        visible = torch.cat([torch.ones(len(paths), known), torch.eye(len(paths))], 1).bool()
+        visible = torch.arange(known + len(tree) + len(paths)).repeat(len(paths), 1) < known
         for path, row in row_of.items():
-            if len(path) > 1:
-                visible[row] |= visible[row_of[path[:-1]]]
+            tree[path] = [*tree.get(path[:-1], ()), known + len(tree)]
+            visible[row, tree[path]] = True
         angles = torch.tensor([known + len(path) - 1 for path in paths])[:, None] * self._frequencies
         cos, sin = angles.cos().repeat(1, 2), torch.cat([-angles.sin(), angles.sin()], 1)
         hidden, extended = self.embeddings[[path[-1] for path in paths]], []
@@ -89,13 +100,17 @@ class Llama:
         return self._norm(ends, self._weights["model.norm.weight"].float()), extended
 
 
-class Classifier:
-    """Gives each text its likeliest label. calls, tokens: the prompts so far, and their tokens."""
+class SmallModel:
+    """Gives each text its likeliest label, or without labels a greedily decoded line.
+
+    calls, tokens: the prompts so far, and their tokens.
+    """
 
     def __init__(self, answers: Path) -> None:
         folder = Path(snapshot_download(MODEL, allow_patterns=["*.json", "model.safetensors"]))
         tokenizer = Tokenizer.from_file(str(folder / "tokenizer.json"))
         self._encode = lru_cache(20_000)(lambda text: tuple(tokenizer.encode(text).ids))
+        self._decode = tokenizer.decode
         self._network = Llama(folder)
         self._caches: dict[Tokens, Cache] = {}
         self._saved = sqlite3.connect(answers, isolation_level=None, check_same_thread=False, timeout=60)
@@ -107,40 +122,68 @@ class Classifier:
     def token_of(self, label: str) -> int:
         return self._encode(f" {label}")[0]
 
-    def classify(self, labels: Sequence[str], demos: Sequence[Example], texts: Sequence[str]) -> list[str]:
+    def answer(self, problem: Problem, demos: Sequence[Example], texts: Sequence[str]) -> list[str]:
         prefix = self._encode(
-            f"Label each text with one of: {', '.join(labels)}.\n\n"
-            + "".join(f"{demo['text']} => {demo['answer']}\n" for demo in demos)
+            f"{problem.instruction}\n\n" + "".join(f"{demo['text']} => {demo['answer']}\n" for demo in demos)
         )
         prompts = [prefix + self._encode(f"{text} =>") for text in texts]
         self.calls += len(prompts)
         self.tokens += sum(map(len, prompts))
-        missing = sorted({prompt for prompt in prompts if self._answer(prompt) is None})
+        missing = sorted({prompt for prompt in prompts if self._lookup(prompt) is None})
         for start in range(0, len(missing), BATCH):
             batch = missing[start : start + BATCH]
-            logits = self._hidden(prefix, batch) @ self._network.embeddings[list(map(self.token_of, labels))].T
-            for prompt, best in zip(batch, logits.argmax(1).tolist(), strict=True):
-                self._saved.execute("INSERT OR IGNORE INTO answers VALUES (?, ?)", (_key(prompt), labels[best]))
-        return [self._answer(prompt) for prompt in prompts]
+            for prompt, answer in zip(batch, self._complete(prefix, batch, problem.labels), strict=True):
+                self._saved.execute("INSERT OR IGNORE INTO answers VALUES (?, ?)", (_key(prompt), answer))
+        return [self._lookup(prompt) for prompt in prompts]
 
-    def _hidden(self, prefix: Tokens, prompts: Sequence[Tokens]) -> torch.Tensor:
+    def _complete(self, prefix: Tokens, prompts: Sequence[Tokens], labels: Sequence[str]) -> list[str]:
         """Run prompts on the cache that shares the most tokens with their prefix."""
         shared, nearest = max(((_common(prefix, one), one) for one in self._caches), default=(0, ()))
-        cache = _first(shared, self._caches.get(nearest, []))
-        hidden, cache = self._network.extend(cache, [prompt[shared:] for prompt in prompts])
+        branches, tree = [prompt[shared:] for prompt in prompts], {}
+        hidden, cache = self._network.extend(_first(shared, self._caches.get(nearest, [])), branches, tree)
         self._caches.pop(prefix, None)
         self._caches[prefix] = _first(len(prefix), cache)
         if len(self._caches) > CACHED_PREFIXES:
             del self._caches[next(iter(self._caches))]
-        return hidden
+        if not labels:
+            return self._write(hidden, cache, branches, tree)
+        logits = hidden @ self._network.embeddings[list(map(self.token_of, labels))].T
+        return [labels[best] for best in logits.argmax(1).tolist()]
 
-    def _answer(self, prompt: Tokens) -> str | None:
+    def _write(self, hidden: torch.Tensor, cache: Cache, branches: Sequence[Tokens], tree: Tree) -> list[str]:
+        """Continue each branch greedily until a line break, a special token or the length limit.
+
+        Each step also tries the tokens that follow in the input (prompt lookup decoding), which saves steps.
+        """
+        written: dict[Tokens, Tokens] = dict.fromkeys(branches, ())
+        tried = list(branches)
+        while True:
+            following = dict(zip(tried, self._network.likeliest(hidden), strict=True))
+            for one in branches:
+                while one + written[one] in following and not self._has_ended(written[one]):
+                    written[one] += (following[one + written[one]],)
+            if not (branches := [one for one in branches if not self._has_ended(written[one])]):
+                return [self._decode(tokens).partition("\n")[0].strip() for tokens in written.values()]
+            drafts = {one + written[one]: _after(written[one][-1], one[-MAX_ANSWER_TOKENS:-1]) for one in branches}
+            tried = [path + draft[:end] for path, draft in drafts.items() for end in range(len(draft) + 1)]
+            hidden, cache = self._network.extend(cache, tried, tree)
+
+    def _has_ended(self, written: Tokens) -> bool:
+        last = self._decode(written[-1:])
+        return bool(written) and (not last or "\n" in last or len(written) == MAX_ANSWER_TOKENS)
+
+    def _lookup(self, prompt: Tokens) -> str | None:
         row = self._saved.execute("SELECT label FROM answers WHERE prompt = ?", (_key(prompt),)).fetchone()
         return row and row[0]
 
 
 def _first(tokens: int, cache: Cache) -> Cache:
     return [(keys[:, :tokens], values[:, :tokens]) for keys, values in cache]
+
+
+def _after(token: int, tokens: Tokens) -> Tokens:
+    """Return a few of the tokens after the last occurrence of one."""
+    return tokens[len(tokens) - tokens[::-1].index(token) :][:DRAFT_TOKENS] if token in tokens else ()
 
 
 def _common(one: Tokens, other: Tokens) -> int:
