@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from types import SimpleNamespace
 from typing import Any, Protocol, cast
 
+from consensus.machines.runs import RunRecords
 from meshnode.errors import UnknownMethod
 from meshnode.evaluation.results import Spent
 from meshnode.evaluation.scheduler.messages import RunTask, TaskReply
@@ -50,7 +51,7 @@ class _Alone:
         self.me = Member(
             name="local", node_id="local", state="alive", address="", programs=frozenset({program}), slots=slots
         )
-        self.state = SimpleNamespace(machine=SimpleNamespace(ledger=()))
+        self.state = SimpleNamespace(machine=SimpleNamespace(ledger=(), runs=RunRecords()))
 
     def members(self) -> list[Member]:
         return [self.me]
