@@ -8,10 +8,12 @@ from typing import Any, Unpack
 from consensus.selection.choice import Weights
 from meshnode.core.runtime.loop_thread import Runner, call_now
 from meshnode.evaluation.dataset import Examples
+from meshnode.integrations.dspy_provider import named_run
 from meshnode.optimization.demos.progress import RoundProgress
 from meshnode.optimization.demos.request import SelectOptions
 from meshnode.optimization.demos.result import Selection
 from meshnode.optimization.demos.select import Demos
+from meshnode.programs.tasks.run_context import current_run, run_context
 
 
 class SelectArguments(SelectOptions, total=False):
@@ -37,7 +39,13 @@ class BlockingDemos:
 
     def select(self, program: str, train: Examples, **options: Unpack[SelectArguments]) -> Selection:
         """Choose demos for a program; see `Demos.select`. `on_progress` is called on the node's thread."""
-        return self._run(self._demos.select(program, train, **options))
+        payer = named_run() if options.get("budget_usd") is None else current_run().payer
+
+        async def select() -> Selection:
+            with run_context(payer=payer):
+                return await self._demos.select(program, train, **options)
+
+        return self._run(select())
 
     def rounds(self) -> list[RoundProgress]:
         """Return this client's recent rounds, most recently updated last."""

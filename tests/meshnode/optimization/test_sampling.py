@@ -83,3 +83,5 @@ def test_a_selection_fits_the_budget_of_its_session(running):
         best = mesh.DemoConsensus(metric="exact", k=2).compile(mesh.remote("qa"), trainset=train)
     assert "to fit the budget" in best.demo_selection.warning
     assert best.demo_selection.held_out is not None
+    with mesh.session(run="direct", budget_usd=0.15):
+        assert "to fit the budget" in mesh.demos.select("paid", DATA, k=4).warning
