@@ -75,10 +75,14 @@ def _check_tested(result: dict[str, Any], force: bool) -> None:
 
 
 def _from_file(source: str, force: bool) -> dict[str, Any]:
+    from meshnode.evaluation.state_loading import SELECTION
+
     path = Path(source).expanduser()
     if path.suffix == ".pkl" or path.is_dir():
         raise InvalidInput(f"{source}: pickled programs are never loaded; save the state with save('state.json')")
     state = read_object(path, "the state file", InvalidInput)
+    if isinstance(metadata := state.get("metadata"), dict) and isinstance(about := metadata.get(SELECTION), dict):
+        _check_tested(about, force=True)  # earlier releases promote any selection's file
     if {"score", "trials", "state", "held_out"} <= state.keys():  # the output of `optimize --json`
         _check_tested(state, force)
         state = state["state"]

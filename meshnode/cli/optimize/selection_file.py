@@ -27,7 +27,7 @@ def write_selection(found: dict[str, Any], out: Path) -> Path | None:
     has_conflict = any(content.get(name, value) != value for name, value in state.items())
     is_separate = bool(state) and (has_conflict or out.suffix != ".json") and not is_stream(out)
     if state or found["proof"]:  # or else the file is a plain state
-        about = {"hosts": found.get("hosts", {}), "has_dspy_file": is_separate}
+        about = {"hosts": found.get("hosts", {}), "has_dspy_file": is_separate, "held_out": found.get("held_out")}
         content |= {} if has_conflict else state
         content["metadata"] = {**state.get("metadata", {}), SELECTION: about}
     write_result(out, json.dumps(content) + "\n")

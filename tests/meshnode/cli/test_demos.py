@@ -5,6 +5,7 @@ import json
 import pytest
 from click.testing import CliRunner
 
+from meshnode.cli.optimize import promote as promotion
 from meshnode.cli.optimize.demos import select
 from meshnode.cli.optimize.selection_file import write_selection
 from meshnode.evaluation.state_loading import state_as_object
@@ -78,3 +79,13 @@ def test_a_local_selection_is_a_state_for_dspy_and_for_meshnode(tmp_path, out, l
     assert write_selection(ALONE | {"dspy_state": saved}, tmp_path / out) == tmp_path / loaded
     assert json.loads((tmp_path / loaded).read_text())["step"] == saved["step"]
     assert state_as_object(tmp_path / out) == {"demos": ALONE["demos"]}
+
+
+def test_promoting_the_file_of_a_worse_selection_warns(tmp_path, monkeypatch):
+    tested = {"examples": 10, "score": 10.0, "base_score": 70.0, "difference": -60.0, "difference_interval": [-90, -30]}
+    tested |= {"interval": None, "established": False}
+    saved = {"step": {"demos": ALONE["demos"], "signature": {}, "lm": None}}
+    write_selection(ALONE | {"dspy_state": saved, "held_out": tested}, out := tmp_path / "demos.json")
+    monkeypatch.setattr(promotion, "post", lambda *_, **__: {})
+    done = CliRunner().invoke(promotion.promote, ["qa", str(out), "--json"])
+    assert (done.exit_code, "worse than its base" in done.stderr) == (0, True), done.output
