@@ -5,6 +5,7 @@ from __future__ import annotations
 from types import SimpleNamespace
 from typing import Any
 
+from consensus.machines.composite import Machine
 from meshnode.cli.runs.rows import format_spend
 from meshnode.evaluation.results import EvaluationResult
 from meshnode.evaluation.spending import spent_on
@@ -20,7 +21,9 @@ async def report_for(*sums: SpendTotal) -> dict[str, Any]:
         by_source = {str(number): [one] for number, one in enumerate(sums)}
         return [NodeOffers("a", [Offer("tiny", 1)])] if isinstance(question, GetOffers) else by_source
 
-    mesh: Any = SimpleNamespace(me=SimpleNamespace(node_id="a"), request=request, members=list)
+    mesh: Any = SimpleNamespace(
+        me=SimpleNamespace(node_id="a"), request=request, members=list, state=SimpleNamespace(machine=Machine())
+    )
     spent = await spent_on(mesh, "r1")
     result = EvaluationResult(
         score=0, examples=0, failed=0, results=[], nodes={}, retries=0, seconds=0, mode="local", spent=spent

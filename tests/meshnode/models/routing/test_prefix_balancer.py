@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import json
 from collections import Counter
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from consensus.machines.composite import Machine
 from meshnode.models.endpoints.registry import RemoteEndpoints
 from meshnode.models.endpoints.remote import ResponsePart
 from meshnode.models.request_types import Answer, Call, Form, Origin
@@ -137,6 +139,8 @@ def test_any_body_and_mark_can_be_placed(body: bytes, mark: str) -> None:
 
 async def test_load_in_a_response_outweighs_a_late_advertisement(monkeypatch: pytest.MonkeyPatch) -> None:
     class Peer:
+        state = SimpleNamespace(machine=Machine())
+
         async def request(self, *_: object, **__: object) -> ResponsePart:
             return ResponsePart(b"{}", 200, whole=True, in_flight=3)
 
