@@ -47,13 +47,13 @@ async def test_a_process_that_does_not_stop_is_killed(tmp_path: Path, monkeypatc
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP])
 def test_no_process_outlives_an_interrupted_demo(tmp_path: Path, number: signal.Signals) -> None:
     code = (
-        "import pathlib, signal, sys\n"
+        "import pathlib, sys, time\n"
         "from examples.demo import leave_on_signals\n"
         "from examples.processes import Processes\n"
         "leave_on_signals()\n"
         "with Processes(pathlib.Path(sys.argv[1])) as processes:\n"
         "    print(processes.start('lm', ['lm', 'serve']).popen.pid, flush=True)\n"
-        "    signal.pause()\n"
+        "    while True: time.sleep(0.01)\n"  # `pause` would miss a signal that comes just before it
     )
     with subprocess.Popen(
         [sys.executable, "-c", code, str(tmp_path)], stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, cwd=module.ROOT
