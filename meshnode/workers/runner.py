@@ -369,7 +369,11 @@ class Runner:
             session = self._session(running, program)
             variables_here.set(session.variables)
             log_context.set(self._trace(running))
-            value = program.call(inputs, session)
+            try:
+                value = program.call(inputs, session)
+            finally:
+                if os.getpid() != self._pid:
+                    os._exit(0)  # a forked child, which may block for good on a lock that another thread held
             if inspect.isawaitable(value):
                 value = _result(asyncio.run_coroutine_threadsafe(_outcome(value), self._loop).result())
             prediction = running.prediction = _pack_prediction(program, value)

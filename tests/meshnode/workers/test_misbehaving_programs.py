@@ -66,7 +66,9 @@ async def test_a_metric_may_raise_whatever_a_program_may(pool: WorkerPool) -> No
 
 async def test_programs_print_fork_and_answer_with_any_text(capfd: pytest.CaptureFixture[str]) -> None:
     async with WorkerPool(app, threads=4, limits=LIMITS) as pool:
-        replies = await outcomes(pool, "wild", [*ANSWER, *ANSWER])
+        # A child that is forked while a shell starts inherits the pipe that `subprocess` waits on.
+        replies = await outcomes(pool, "wild", ["shell"] * 2)
+        replies |= await outcomes(pool, "wild", [way for way in ANSWER if way != "shell"] * 2)
         assert unpack(replies["text"].prediction) == {"answer": HALF, HALF: [HALF]}
         assert {answer(replies[way]) for way in ("print", "fork", "shell", "settings")} == {"fine"}
         assert pool.statistics()["crashes"] == 0
