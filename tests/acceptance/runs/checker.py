@@ -171,7 +171,9 @@ def _of_bill(world, run):
         if total > budget:
             yield "over budget", f"{total} cents under a budget of {budget}"
             break
-    if run.reuses and charges:
+    # A job's detached run is reused as a whole, so only with the same app and variables.
+    may_differ = run.workload.code == "detached" and any(at > _first_of(run).submitted_at for at in world.changed_at)
+    if run.reuses and charges and not may_differ:
         yield "reuse pays", [one.prompt for one in charges]
     if cancelled_at := run.acknowledged.get("cancel"):
         # A frozen node may be about to send a request that it had reserved before.
@@ -184,6 +186,10 @@ def _of_bill(world, run):
         repeated = [one.prompt for one in charges if any(_had_stored(earlier, one, faults) for earlier in charges)]
         if len(repeated) > 2 * len(faults):
             yield "paid again", repeated
+
+
+def _first_of(run):
+    return _first_of(run.reuses) if run.reuses else run
 
 
 def _had_stored(earlier, charge, faults):

@@ -111,6 +111,7 @@ class World:
     def __init__(self, cluster, vendor):
         self.cluster, self.vendor = cluster, vendor
         self.runs, self.faults, self.pushes, self.writes = [], [], [], []
+        self.changed_at = []  # when each push or write had ended, which may change a program's results
         self._naming = threading.Lock()
         self._client = cluster.connect(log_level="error")
         self._detached = node_behind(self._client).detached
@@ -195,12 +196,14 @@ class World:
         """Deploy a new version of the app, which behaves the same."""
         source = (PROJECT / "app.py").read_bytes() + f"# version {len(self.pushes)}\n".encode()
         reply = self.post(node, "/app/push", {"files": [{"path": "app.py", "data": _base64(source)}]})
+        self.changed_at.append(time.monotonic())
         versions = {one.get("version") for one in (reply or {}).get("hosts", [])}
         self.pushes.append(versions.pop() if len(versions) == 1 else None)  # a host that fails keeps its app
 
     def write(self, node, value):
         if reply := self.post(node, "/variables/x", {"op": "set", "value": str(value)}):
             self.writes.append((reply["version"], value))
+        self.changed_at.append(time.monotonic())
 
     def statuses(self, node):
         """Return the statuses of each run's members, or None if the node cannot tell now."""
