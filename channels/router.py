@@ -256,7 +256,7 @@ class Router:
         return _DONE
 
     def tell(self, peer: str, command: str, body: bytes) -> bool:
-        """Send a best-effort, ordered message; if it cannot be queued now, drop and count it.
+        """Send a best-effort, ordered message; if it cannot be queued now, drop it.
 
         For protocols that do their own retries. Returns whether a link accepted it, which does not guarantee delivery.
         """
@@ -273,8 +273,9 @@ class Router:
             sent_at = now + self._wall
             self.outbox.push(to, Event(command, body, sent_at, sent_at + self._spec.stale_s), len(body))
             return True
-        self._drops.count("untold")
         self.peers.open(to, now)
+        if to.opening is None or to.failures:  # links open on first use, which is no loss to report
+            self._drops.count("untold")
         self._alarm.set()
         return False
 

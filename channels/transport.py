@@ -103,7 +103,7 @@ class Channel(Protocol):
         ...
 
     def tell(self, peer: str, command: str, body: bytes) -> bool:
-        """Send a best-effort, ordered message; if it cannot be queued now, drop and count it.
+        """Send a best-effort, ordered message; if it cannot be queued now, drop it.
 
         For protocols that do their own retries. Returns whether a link accepted it, which does not guarantee delivery.
         """

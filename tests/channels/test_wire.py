@@ -168,6 +168,15 @@ async def test_more_peers_than_allowed_are_refused(zeromq: Mesh) -> None:
     assert b["inference"].statistics()["dropped"]["peers"] >= 1
 
 
+async def test_a_message_that_opens_a_link_is_not_counted_as_dropped(zeromq: Mesh) -> None:
+    channel = (await zeromq.open("a"))["coordination"]
+    await zeromq.open("b")
+    await until(lambda: channel.tell("b", "echo", b""))
+    assert channel.statistics()["dropped"] == {}
+    channel.drop_peer("b")
+    assert (channel.tell("b", "echo", b""), channel.statistics()["dropped"]) == (False, {"untold": 1})
+
+
 def serve(pipe: Connection, base_port: int) -> None:
     """A node in a process of its own, answering with its pid."""
 
