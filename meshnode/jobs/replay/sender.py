@@ -26,6 +26,8 @@ from meshnode.models.service import Models
 
 FIRST_PAUSE_S = 1.0
 MAX_PAUSE_S = 15.0
+#: How often a request must fail right after another has succeeded to be at fault. Once may be a second outage.
+FAILURES_TO_BLAME = 2
 
 
 class Remedy(Enum):
@@ -51,7 +53,7 @@ def diagnose(outcome: Answer | MeshError, *, is_known_model: bool, is_own_key: b
             return error, Remedy.DELIVER
         case Verdict.KEY_REJECTED if is_own_key:
             return error, Remedy.DELIVER
-        case Verdict.FAILED:
+        case Verdict.FAILED | Verdict.BREAKS_SERVER:
             return error, Remedy.PROBE
     return error, Remedy.WAIT if verdict.is_outage else Remedy.DELIVER
 
@@ -97,7 +99,7 @@ class Sender:
 
     async def send_until_final(self, call: Call, flight: Flight) -> tuple[Answer | MeshError, MeshError | None] | None:
         """Return the outcome for the script and, if it is a failure, its error. None if the attempt is stopping."""
-        pause_s, is_server_well = 0.0, False
+        pause_s, is_server_well, failures_alone = 0.0, False, 0
         while not (pause_s and self._interruption.is_stopping.is_set()) and self._interruption.error is None:
             if not await self._may_spend():
                 break
@@ -105,7 +107,9 @@ class Sender:
             if isinstance(outcome, Answer) and outcome.status < 400:
                 return outcome, None
             outcome, error, remedy = self._judge(call, outcome)
-            if flight.has_begun or remedy is Remedy.DELIVER or (remedy is Remedy.PROBE and is_server_well):
+            if remedy is Remedy.PROBE and (is_server_well or verdict_of(outcome) is Verdict.BREAKS_SERVER):
+                failures_alone += 1
+            if flight.has_begun or remedy is Remedy.DELIVER or failures_alone == FAILURES_TO_BLAME:
                 return outcome, await _with_spelling_hint(call, outcome, error)
             if remedy is Remedy.STOP:
                 self._interruption.report(error)

@@ -217,6 +217,32 @@ async def test_an_error_that_the_request_causes_reaches_the_script_and_is_not_re
         assert (await chat(gateway, "poison")).status_code == 200
 
 
+@pytest.mark.parametrize("has_probe", [False, True])
+async def test_a_request_is_not_blamed_for_a_second_outage(job: Job, has_probe: bool) -> None:
+    # In the gap between the outages, the job's probe or another client's request succeeds.
+    failures_after_gap, has_gap_ended = 0, False
+
+    async def twice_down(request, write):
+        nonlocal failures_after_gap, has_gap_ended
+        if b"unlucky" not in request.body:
+            has_gap_ended = any(b"unlucky" in one.body for one in job.server.asked)
+        elif failures_after_gap < 1:
+            failures_after_gap += has_gap_ended
+            return await whole(500, {"error": {"message": "oops"}})(request, write)
+        return await sample(request, write)
+
+    job.server.answer_by(twice_down)
+    async with job.attempt() as gateway:
+        if has_probe:
+            await chat(gateway)
+        request = asyncio.create_task(chat(gateway, "unlucky"))
+        if not has_probe:
+            await until(lambda: gateway.waiting)
+            await job.node.models.chat("small", "hello")
+        assert (await request).status_code == 200
+    assert (failures_after_gap, gateway.report.failed) == (1, 0)
+
+
 async def test_a_broken_stream_restarts_the_job_but_not_for_ever(job: Job) -> None:
     job.server.answer_by(events(chunk("half"), pause_s=0.05, end=b""))
     for _ in range(attempt_gateway.MAX_BROKEN_STREAMS):
