@@ -18,13 +18,17 @@ EARLIER_USD = "spent_earlier_usd"  # the run setting
 
 
 async def apply_budget(mesh: Mesh, record: RunRecord, writer: CopyWriter) -> None:
-    """Limit the account of a claimed run to what its budget allows."""
+    """Limit the account of a claimed run to what its budget allows, and those of the done jobs that pay for it."""
+    machine = mesh.state.machine
+    for job in filter(None, map(machine.runs.get, machine.runs.payers.get(record.run_id, ()))):
+        if job.budget is not None and machine.ledger.rules(account_of_run(job.run_id)) is None:
+            await commit_budget(mesh, job.run_id, job.budget, await charged_usd(mesh, job.run_id))
     if record.budget is None:
         return
     run = await writer.store.call(lambda store: store.load_run(record.run_id))
     earlier_usd = run.settings.get(EARLIER_USD, 0.0)
     await mesh.state.barrier("linearizable")
-    is_new_account = mesh.state.machine.ledger.rules(account_of_run(record.run_id)) is None
+    is_new_account = machine.ledger.rules(account_of_run(record.run_id)) is None
     if is_new_account and record.epoch > 1 and (charged := await charged_usd(mesh, record.run_id)) > earlier_usd:
         earlier_usd = charged
         await writer.write(Delta(replace(run, settings={**run.settings, EARLIER_USD: charged})))

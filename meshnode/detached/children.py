@@ -27,6 +27,11 @@ log = structlog.get_logger("meshnode.detached")
 #: In a job that resumes from kept files, the Unix time of the newest one.
 CHECKPOINT_VARIABLE = "_MESHNODE_CHECKPOINT_AT"
 
+_OUTDATED = (
+    "this job gets its earlier run {run}, although the app, state or variables have changed since; "
+    "for a new run, submit the job again"
+)
+
 Description = Sequence[object]
 
 
@@ -63,6 +68,8 @@ class Parent:
         async with aclosing(self._earlier(run_id, given, inputs, is_sample)) as found:
             async for earlier in found:
                 if earlier.can_continue or (earlier.is_unchanged and earlier.records[0].status == "done"):
+                    if not earlier.is_unchanged:
+                        log.warning(_OUTDATED.format(run=earlier.run_id))
                     await self._continue(earlier)
                     return earlier.run_id, True
                 latest = earlier.run_id if earlier.is_unchanged else latest

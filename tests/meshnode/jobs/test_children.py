@@ -6,6 +6,7 @@ import re
 import pytest
 
 from meshnode.errors import BudgetUsedUp, InvalidInput
+from meshnode.models.limits.run_budget import account_of_run
 from meshnode.server.mesh_runs import MeshRuns
 from meshnode.shipping.bundle import file_of
 from meshnode.workers.deploy.sender import push
@@ -14,7 +15,8 @@ from tests.meshnode.jobs.test_jobs import log_of
 from tests.meshnode.jobs.test_payer import APP, USD
 from tests.meshnode.jobs.test_remote_programs import finish
 from tests.meshnode.jobs.test_verdict import PRICED
-from tests.meshnode.models.stub import Stub, chat_handler
+from tests.meshnode.models.stub import Stub, chat_handler, whole
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.real_workers]
 
@@ -89,6 +91,15 @@ async def test_a_job_pays_for_each_submission_once(lab, node, server):
     assert len(server.asked) == paid + 2
 
 
+async def test_a_restarted_job_is_told_that_its_run_has_an_earlier_app(lab, node):
+    job = await lab.submit(node, SCRIPT, "evaluate", "fail")
+    (child,) = await results_of(job)
+    await push(node.mesh, [file_of("app.py", APP.replace("{state}", "changed").encode())], (), {})
+    await job.resume()
+    assert await results_of(job) == [child] * 2
+    assert f"its earlier run {child}, although the app" in await log_of(job)
+
+
 async def test_a_reusing_job_pays_only_for_the_rows_that_a_paused_child_lacks(lab, node, server):
     job = await lab.submit(node, SCRIPT, "many", budget_usd=20 * USD)
     with pytest.raises(BudgetUsedUp):
@@ -124,6 +135,20 @@ async def test_a_job_that_is_done_still_limits_and_controls_its_children(lab, no
         await job.delete()
     await job.cancel()
     assert (job.status, child.status) == ("done", "cancelled")
+
+
+async def test_a_retried_child_is_limited_by_the_budget_of_its_done_job(lab, node, server):
+    answer = chat_handler("yes")
+    server.answer_by(whole(400, {"error": {"message": "no"}}))
+    job = await lab.submit(node, SCRIPT, "launch", budget_usd=20 * USD)
+    (child_id,) = await results_of(job)
+    await until(lambda: node.mesh.state.machine.ledger.rules(account_of_run(job.id)) is None, within_s=60)
+    server.answer_by(answer)
+    rejected = len(server.asked)
+    await (child := await node.detached.get(child_id)).resume(retry_failed=True)
+    with pytest.raises(BudgetUsedUp, match=f"runs resume {job.id} --budget-usd"):
+        await child.wait(40)
+    assert 0 < len(server.asked) - rejected <= 20
 
 
 RESUMING_SCRIPT = """
