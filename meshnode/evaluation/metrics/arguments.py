@@ -8,6 +8,15 @@ from typing import Any
 from meshnode.programs.tasks.inputs import CaseTolerantDict
 
 
+class _Nested(dict[Any, Any]):
+    """A dict inside `Fields`. It may have been a pydantic model, whose metric reads its values as attributes."""
+
+    __slots__ = ()
+
+    def __getattr__(self, name: str) -> Any:
+        return _attribute(self, name)
+
+
 class Fields(CaseTolerantDict):
     """A dict whose values can be read as attributes, too: `prediction["answer"]` and `prediction.answer`.
 
@@ -17,10 +26,22 @@ class Fields(CaseTolerantDict):
     __slots__ = ()
 
     def __getattr__(self, name: str) -> Any:
-        try:
-            return self[name]
-        except KeyError:
-            raise AttributeError(f"no field {name!r}; available: {', '.join(self) or 'none'}") from None
+        return _attribute(self, name)
+
+
+def _attribute(fields: Mapping[Any, Any], name: str) -> Any:
+    try:
+        return _with_attributes(fields[name])
+    except KeyError:
+        raise AttributeError(f"no field {name!r}; available: {', '.join(map(str, fields)) or 'none'}") from None
+
+
+def _with_attributes(value: Any) -> Any:
+    if type(value) is dict:
+        return _Nested({key: _with_attributes(one) for key, one in value.items()})
+    if type(value) is list and any(type(one) in (dict, list) for one in value):
+        return list(map(_with_attributes, value))
+    return value
 
 
 def as_fields(value: Any) -> Any:

@@ -250,6 +250,14 @@ def test_fields_are_read_both_ways() -> None:
     assert not hasattr(fields, "__deepcopy__")
 
 
+def test_the_fields_of_a_dumped_model_are_attributes() -> None:
+    route = {"queue": "billing", "steps": [{"owner": {"name": "Ada"}}]}
+    fields = Fields(route=route)
+    assert (fields.route.queue, fields.route.steps[0].owner.name) == ("billing", "Ada")
+    assert fields.route == route
+    assert fields.route.get("Queue") is None
+
+
 @pytest.mark.parametrize(
     ("response", "expected"),
     [
