@@ -94,8 +94,10 @@ class Rows {
   }
 }
 
+let scoreScale = 1; // 100 on a page that shows its rows' scores on the scale of their mean
+
 function scoreText(score) {
-  return Number.isInteger(score) ? String(score) : score.toFixed(3).replace(/0+$/, "");
+  return String(Number((score * scoreScale).toFixed(3)));
 }
 
 // Build a score histogram: 20 bins, or one per value if there are at most 12 distinct values.
@@ -110,7 +112,7 @@ function histogramOf(scores) {
   if (values.size <= 12) return [...values].sort((a, b) => a[0] - b[0]).map(([value, n]) => ({ low: value, high: value, n, text: scoreText(value) }));
   const step = (high - low) / 20, bars = Array.from({ length: 20 }, (_, i) => ({ low: low + i * step, high: i === 19 ? high : low + (i + 1) * step - 1e-12, n: 0 }));
   for (const score of scores) bars[Math.min(19, Math.floor((score - low) / step))].n++;
-  for (const bar of bars) bar.text = `${bar.low.toFixed(2)}–${bar.high.toFixed(2)}`;
+  for (const bar of bars) bar.text = `${(bar.low * scoreScale).toFixed(2)}–${(bar.high * scoreScale).toFixed(2)}`;
   return bars;
 }
 
@@ -119,7 +121,7 @@ function drawHistogram(bars, chosen, choose) {
   $("bar-ticks").replaceChildren(...ticks.map((tick) => make("span", {}, count(tick))));
   sync($("bars"), bars, (bar) => bar.text, () => make("button", { type: "button", class: "bar" }, make("span", { class: "column" }, make("i")), make("span", { class: "name" })), (button, bar) => {
     button.firstChild.firstChild.style.height = `${(100 * bar.n) / most}%`;
-    setText(button.lastChild, bar.low === bar.high ? bar.text : bar.low.toFixed(2));
+    setText(button.lastChild, bar.low === bar.high ? bar.text : (bar.low * scoreScale).toFixed(2));
     set(button, "aria-pressed", String(chosen === bar.text));
     set(button, "aria-label", `${bar.n} examples with score ${bar.text}`);
     set(button, "title", `${bar.n} examples with score ${bar.text}`);

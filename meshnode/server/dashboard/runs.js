@@ -119,6 +119,7 @@ async function showRun(id) {
   let hasPicked = false; // until the user picks a trial, the page follows the best one
   document.title = isScored(run) ? `${run.program} ${run.score.toFixed(1)} · meshnode` : `${run.name ?? run.run_id} · meshnode`;
   $("about").hidden = false;
+  scoreScale = isSelection(run) ? 100 : 1;
   showCommands(`meshnode runs show ${run.run_id} --rows`, `meshnode.runs.load("${run.run_id}")`);
   const job = run.kind === "job" ? new JobPage(run) : null, history = new ScoreHistory();
   $("rows").classList.toggle("unscored", !isScored(run));

@@ -322,5 +322,6 @@ def test_a_selection_shows_its_demos_and_the_rows_with_and_without_them(address,
     expect(rows(page).first).to_contain_text("distracted")
     page.get_by_label("Program to show").select_option("without demos")
     expect(page.locator("#rows-title")).to_have_text("Held-out rows without demos")
-    expect(rows(page).first).to_have_attribute("aria-label", re.compile("score 1: .* expected yes; yes$"))
+    expect(rows(page).first).to_have_attribute("aria-label", re.compile("score 100: .* expected yes; yes$"))
+    expect(page.locator("#bars .name")).to_have_text(["100"])
     assert (demos.locator("img").count(), complaints) == (0, [])
