@@ -139,7 +139,8 @@ class PauseAtBudget(Request[None], array_like=True, frozen=True):
 class ExchangeDecision(Request[bytes | None], array_like=True, frozen=True):
     """Requests the decision that a job has stored under a key. If there is none, `value` is stored.
 
-    It is that of a demo selection, or the id of a submission. An attempt gets each id once, so equal ones differ.
+    It is that of a demo selection, the size of a search, or the id of a submission. is_submission: an attempt gets
+    each value once, so equal keys differ.
     """
 
     command: ClassVar[str] = "mesh.jobs.decision"

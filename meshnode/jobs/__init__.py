@@ -14,7 +14,7 @@
     startup       code that runs inside the job     evaluations  the DSPy scores that it reports
     replay        the gateway that records          notebooks    runs a notebook, with `run_notebook`
     economy       claims the vendors' discounts     receipt      what that has saved
-    sweeps        groups of jobs over a grid
+    sweeps        groups of jobs over a grid        sizes        fits a script's searches to the budget
 
 Ownership, fencing and copies are those of `meshnode.detached`. A job's rows are its recorded model responses.
 """

@@ -223,8 +223,9 @@ class Execution:
             keys = dict.fromkeys(project.key_names, gateway.environment[KEY_VARIABLE])
             launch = self._launch(environment, keys | secrets, gateway)
             self._activity, self._state.is_running = "", True
-            self.shared = SharedAttempt(attempt, gateway, self._log)
+            self.shared = SharedAttempt(site.mesh, attempt, gateway, self._log)
             with closing(self.shared), self._verdict.watching(self._state, gateway):
+                await self.shared.allow_sizing()
                 await self._store()  # before the first side effect
                 ending = await self._run_until_interrupted(launch, gateway)
             self._has_succeeded = not ending.reason

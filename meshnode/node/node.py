@@ -31,6 +31,7 @@ from meshnode.evaluation.pinning import Pins
 from meshnode.evaluation.request import evaluation_request
 from meshnode.evaluation.scheduler.code_view import view_for, view_with_tags
 from meshnode.evaluation.variant_race import race_variants
+from meshnode.jobs.sizes import job_sizes
 from meshnode.jobs.workspace import JOB_VARIABLE
 from meshnode.mesh import Mesh
 from meshnode.node.assembly import Assembly
@@ -302,6 +303,7 @@ class Node(CoreNode):
             within(self.spans, f"{operation} {program}"),
             self._failed_writes.active(),
             runs_in_mesh(self.mesh_id),
+            run_context(job_sizes=job_sizes() if self._payer.job else None),
             self._running().slots.scheduling(program),
         ):
             async with self._lifetime.guard():

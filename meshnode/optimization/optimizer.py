@@ -50,12 +50,17 @@ from meshnode.optimization.results import (
 )
 from meshnode.optimization.sampling import (
     FULL_PASSES,
+    JOB_SHARE,
     MIN_SAMPLED,
     PRICED_EXAMPLES,
     RACE_PASSES,
+    UNLIMITED,
+    JobBudget,
     Sample,
-    affordable_runs,
+    runs_within,
     sample_for,
+    store_runs,
+    stored_runs,
 )
 from meshnode.optimization.score_scale import real_scores, with_failure_score
 from meshnode.optimization.search_space import Candidate, Space, Trial, best_of, digest, prompt_size
@@ -132,6 +137,8 @@ class Optimizer:
         self._sample, self._runner.scored = Sample(size, len(self._test), len(self._space.demos)), size
         self._open_run = run
         self._reserve = Reserve(self._run_id, request.budget_usd or current_run().budget_usd)
+        self._job: JobBudget | None = None  # set if its budget has required a sample
+        self._may_try_larger = True
         self._by_state: dict[str, Trial] = {}
         self._best_rows: BatchedEvaluation | None = None
         self._running: dict[int, tuple[Candidate, BatchedEvaluation]] = {}
@@ -150,13 +157,10 @@ class Optimizer:
 
     async def _run(self, models: Backend | None) -> OptimizationResult:
         state: Any = "failed"
-        if isinstance(self._strategy, Gepa):
-            context = self._mesh, self._program, self._request, self._runner
-            self._strategy.attach(SideRuns(*context, models, self._require_funds, self._reserve.budget_usd is not None))
         try:
             budget_usd = self._request.budget_usd if self._request.in_process is None else None  # it has no ledger
             async with within_budget(self._mesh, self._run_id, budget_usd):
-                for phase in (self._search, self._test_best):
+                for phase in (partial(self._search, models), self._test_best):
                     try:
                         await phase()
                     except BudgetUsedUp as error:
@@ -175,7 +179,8 @@ class Optimizer:
                 done, best = (self._trials(), self._best()) if 0 in self.done else ([], None)
                 ending = self._history.end(state, done, best, self._runner.mixed(), self._held_out, self._runner.spent)
                 await asyncio.shield(ending)
-        if (stop := self._budget_error) is not None and (self._request.budget_usd is None or not self._is_own(stop)):
+        has_limit = self._request.budget_usd is not None or self._job is not None
+        if (stop := self._budget_error) is not None and not (has_limit and self._is_own(stop)):
             if self._request.budget_usd is not None and run_of(stop) == self._run_id:
                 advice = "it did not cover one pass of the unchanged program: raise it"
                 raise BudgetUsedUp(f"{stop}; {advice}", run_id=self._run_id) from None
@@ -184,7 +189,7 @@ class Optimizer:
 
     def _require_funds(self, rows: int, usd: float) -> None:
         """Raise BudgetUsedUp unless a further trial and the test are affordable after these rows and dollars."""
-        spent, prices = self._runner.spent, [] if self._best_rows is None else [self._best_rows]
+        spent, prices = self._runner.counted, [] if self._best_rows is None else [self._best_rows]
         after = None if spent is None else replace(spent, usd=spent.usd + usd)
         if not self._reserve.allows(rows + len(self._order), 0, after, prices, None, self._sample):
             raise self._reserve.error()
@@ -197,7 +202,12 @@ class Optimizer:
         """Limit the scoring, the test and the teacher to samples that the budget covers."""
         space, request, whole = self._space, self._request, self._sample
         needs_all = not getattr(self._strategy, "races", True) and not isinstance(self._strategy, Gepa)
-        if not space.rules.samples or self._first_budget_usd is None or needs_all or sum(whole) <= MIN_SAMPLED:
+        if not space.rules.samples or needs_all or sum(whole) <= MIN_SAMPLED:
+            return
+        run, job = self._open_run, JobBudget(self._program, request.strategy, request.seed, whole)
+        has_job_budget = (run is None or run.resumed_from is None) and await job.left_usd() is not None
+        affordable, is_jobs = await stored_runs(run), False
+        if affordable is None and self._first_budget_usd is None and not has_job_budget:
             return
         order = shuffled(whole.scored, request.seed)
         passes = FULL_PASSES if self._rule is score_all else RACE_PASSES
@@ -207,37 +217,61 @@ class Optimizer:
             examples = [space.examples[index] for index in order[:PRICED_EXAMPLES]]
             demos = {"demos": [dict(one) for one in space.demos[: space.shown]]} if space.shown else {}
             states = [{**space.base, **demos, **({MODEL: model} if model else {})} for model in space.models or [""]]
-            base = await self._runner.price(space.base, examples, 0, True)
+            base = await self._runner.price(space.base, examples, 0, True, job)
             others = [
-                await self._runner.price(one, examples, space.shown, space.shows_labeled)
+                await self._runner.price(one, examples, space.shown, space.shows_labeled, job)
                 for one in states
                 if one != space.base
             ]
             return base + max([base, *others])
 
-        affordable = await affordable_runs(self._open_run, self._reserve.budget_usd, price)
+        if affordable is None:
+            own_usd = self._reserve.budget_usd
+            price_usd = await price() if own_usd is not None or has_job_budget else 0.0
+            affordable = runs_within(own_usd, price_usd)
+            if has_job_budget and (left_usd := await job.left_usd()) is not None:
+                in_job = await job.size(runs_within(JOB_SHARE * left_usd, price_usd))
+                affordable, is_jobs = min(affordable, in_job), in_job < affordable
+            await store_runs(run, affordable)
         self._sample = sample = sample_for(affordable, passes, whole.scored, whole.test)
         self._test, self._runner.scored = self._test[: sample.test], sample.scored
         if sample.scored < whole.scored:
             self._order = order[: sample.scored]
         if sample[:2] != whole[:2]:
+            self._may_try_larger = self._first_budget_usd is not None and not is_jobs
+            if is_jobs:
+                self._job, self._runner.is_replayable, self._reserve.is_replayable = job, True, True
+            whose, remedy = ("the job's", "a new job") if is_jobs else ("the", "a new run")
             warn = self._runner.warnings.add if request.in_process is None else log.warning
             warn(
-                f"to fit the budget, candidates are scored on {sample.scored} of {whole.scored} examples and tested "
-                f"on {sample.test} of {whole.test}; a new run with a larger budget uses more"
+                f"to fit {whose} budget, candidates are scored on {sample.scored} of {whole.scored} examples and "
+                f"tested on {sample.test} of {whole.test}; {remedy} with a larger budget uses more"
             )
 
-    async def _search(self) -> None:
+    async def _follow_job_budget(self) -> None:
+        """Limit the next step to what the job has left, which is more once it is resumed with a larger budget."""
+        if self._job is not None:
+            left_usd, spent = await self._job.left_usd(), self._runner.counted
+            limit_usd = UNLIMITED if left_usd is None else (spent.usd if spent else 0.0) + JOB_SHARE * left_usd
+            self._reserve.budget_usd = min(limit_usd, self._request.budget_usd or UNLIMITED)
+
+    async def _search(self, models: Backend | None) -> None:
         await self._fit_to_budget()
+        if isinstance(self._strategy, Gepa):
+            context = self._mesh, self._program, self._request, self._runner
+            has_budget = self._reserve.budget_usd is not None or self._job is not None
+            self._strategy.attach(SideRuns(*context, models, self._require_funds, has_budget))
         candidates: Sequence[Candidate] = [Candidate(dict(self._space.base), note="base")]
         while candidates:
             self._strategy.learn(await self._try_all(dict(enumerate(candidates, len(self.done)))))
             self._require_model_effect()
             if len(self.done) >= self._max_trials:
                 break
+            await self._follow_job_budget()
             proposed: Any = self._strategy.propose()
             candidates = list(await proposed if inspect.isawaitable(proposed) else proposed)
-            if self._space.allows_larger and not affords_larger(self.done[0], self._first_budget_usd):
+            is_affordable = self._may_try_larger and affords_larger(self.done[0], self._first_budget_usd)
+            if self._space.allows_larger and not is_affordable:
                 candidates = [one for one in candidates if one.note != LARGER_SET]
             candidates = [
                 replace(one, collect=one.collect[: self._sample.taught]) if one.collect else one
@@ -317,7 +351,7 @@ class Optimizer:
 
         def can_afford(rows: int, in_flight: int) -> bool:
             leader = entrants[race.leader] if is_racing else None
-            spent = self._runner.spent
+            spent = self._runner.counted
             return not self.done or self._reserve.allows(
                 rows, in_flight, spent, entrants.values(), leader, self._sample
             )
@@ -330,7 +364,7 @@ class Optimizer:
             parallel=self._request.parallel,
             # What runs ahead depends on timing, so a job could not replay it.
             runs_ahead=self._request.rate is None
-            and self._request.in_process is None
+            and not self._runner.is_replayable
             and getattr(self._rule, "func", self._rule) is drop_trailing,
             can_afford=can_afford,
             marks_failures=self._space.rules.any_scale,

@@ -6,7 +6,7 @@ so far; the ledger enforces the budget itself.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Collection
 
 from meshnode.core.text.money import dollars
 from meshnode.errors import BudgetUsedUp
@@ -17,13 +17,17 @@ from meshnode.optimization.sampling import Sample
 
 MAX_SHARE = 0.5  # of the budget
 MARGIN = 1.15
+CONCURRENT_MARGIN = 2 * MARGIN  # see `is_replayable`
 
 
 class Reserve:
-    """budget_usd: the run's own limit, if any."""
+    """budget_usd: the run's limit, if any.
+
+    is_replayable: near the limit, batches run one at a time, so that timing does not decide where the search ends.
+    """
 
     def __init__(self, run_id: str, budget_usd: float | None) -> None:
-        self.budget_usd = budget_usd
+        self.budget_usd, self.is_replayable = budget_usd, False
         self._run_id = run_id
 
     def allows(
@@ -31,7 +35,7 @@ class Reserve:
         rows: int,
         in_flight: int,
         spent: Spent | None,
-        entrants: Iterable[BatchedEvaluation],
+        entrants: Collection[BatchedEvaluation],
         leader: BatchedEvaluation | None,
         sample: Sample,
     ) -> bool:
@@ -41,7 +45,10 @@ class Reserve:
         prices = [sum(one.costs.values()) / len(one.rows) for one in entrants if one.rows]
         if len(prices) == 1 and leader is not None and in_flight:
             return False  # demos can make a candidate many times dearer than the base, so price one first
-        price = MARGIN * max(prices, default=0.0)
+        is_uncertain = self.is_replayable and in_flight > 0
+        if is_uncertain and len(prices) < len(entrants):
+            return False  # the running batch may have any price
+        price = (CONCURRENT_MARGIN if is_uncertain else MARGIN) * max(prices, default=0.0)
         reserved = 2 * sample.test + (0 if leader is None else sample.scored - len(leader.rows))
         left = self.budget_usd - spent.usd - spent.unconfirmed_usd - min(price * reserved, MAX_SHARE * self.budget_usd)
         return not (reserved and price) or price * (rows + in_flight) <= left

@@ -1,25 +1,31 @@
 """Sizes the scoring of a search to its dollar budget, so that more examples never leave it without a result.
 
 A few uncached runs show what the program costs with demos. The size is then stored with the run, because the trials of
-a resumed run must see the same examples whatever its new budget is.
+a resumed run must see the same examples whatever its new budget is. A job stores it too, for its replays.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
-from typing import NamedTuple
+import hashlib
+from typing import NamedTuple, TypeVar, cast
+
+import msgspec
 
 from meshnode.evaluation.batched import BatchedEvaluation
 from meshnode.evaluation.racing import MIN_BATCH
 from meshnode.evaluation.run_writer import OpenRun
 from meshnode.optimization.held_out import MIN_TEST
+from meshnode.programs.tasks.run_context import current_run
+
+T = TypeVar("T")
 
 AFFORDABLE = "affordable_runs"  # the stored metric
 UNLIMITED = 1e12
 PRICED_EXAMPLES = 4
 MIN_SAMPLED = 32  # examples; with fewer, a sample would save less than the pricing costs
 RACE_PASSES, FULL_PASSES = 4, 16  # the candidates that a budget should score in full, with a race and without
+JOB_SHARE = 0.85  # of what is left of a job's budget; an optimization that used it up would be stopped
 FEW_EXAMPLES, FEW_SHARE = 64, 0.6  # so many examples may take this share of a budget: fewer cannot rank candidates
 
 
@@ -51,15 +57,45 @@ def bootstrap_factor(priced: BatchedEvaluation, demos: int, *, shows_labeled: bo
     return 1 + demos * (written / max(1, written + read) if shows_labeled else 1)
 
 
-async def affordable_runs(
-    run: OpenRun | None, budget_usd: float | None, price: Callable[[], Awaitable[float]]
-) -> float:
-    """Return how often a budget covers the price in dollars, as the run's first execution found it."""
-    resumed = None if run is None else run.resumed_from
-    if run is not None and resumed is not None:
-        for stored in await asyncio.to_thread(resumed.load_history, run.run_id, AFFORDABLE):
-            return stored.value
-    found = min(UNLIMITED, budget_usd / usd) if budget_usd is not None and (usd := await price()) else UNLIMITED
+class JobBudget:
+    """The budget of the job around a search, as its first attempt found it. identity: describes the search."""
+
+    def __init__(self, *identity: object) -> None:
+        self._sizes, self._identity = current_run().job_sizes, list(identity)
+
+    def add_priced(self, priced: BatchedEvaluation) -> None:
+        """Identify the search by these runs too, so that a reusing job with another model or prompt is sized again."""
+        uses = (use for row in priced.rows.values() for use in row.uses or ())
+        self._identity.append(sorted((use.model, use.prompt_tokens, use.completion_tokens) for use in uses))
+
+    async def left_usd(self) -> float | None:
+        """Return the dollars that are left now; None if no job's budget applies."""
+        return cast("float | None", await self._first("budget", None))
+
+    async def size(self, chosen: T) -> T:
+        """Return the size that an earlier attempt chose, or else store this one."""
+        return chosen if (stored := await self._first("size", chosen)) is None else cast("T", stored)
+
+    async def _first(self, name: str, value: object) -> object:
+        if self._sizes is None:
+            return None
+        return await self._sizes(hashlib.sha256(msgspec.msgpack.encode([name, *self._identity])).digest(), value)
+
+
+def runs_within(budget_usd: float | None, price_usd: float) -> float:
+    """Return how often a budget covers a price."""
+    return min(UNLIMITED, budget_usd / price_usd) if budget_usd is not None and price_usd else UNLIMITED
+
+
+async def stored_runs(run: OpenRun | None) -> float | None:
+    """Return the affordable runs that the first execution of a resumed run found, if it looked."""
+    if run is None or run.resumed_from is None:
+        return None
+    stored = await asyncio.to_thread(run.resumed_from.load_history, run.run_id, AFFORDABLE)
+    return next((one.value for one in stored), None)
+
+
+async def store_runs(run: OpenRun | None, affordable: float) -> None:
+    """Store the value for `stored_runs`."""
     if run is not None:
-        await asyncio.to_thread(run.store.append_metric, run.run_id, AFFORDABLE, found)
-    return found
+        await asyncio.to_thread(run.store.append_metric, run.run_id, AFFORDABLE, affordable)

@@ -28,7 +28,7 @@ from meshnode.evaluation.scheduler.plan import SchedulerLimits
 from meshnode.mesh import Mesh
 from meshnode.optimization.request import OptimizationRequest
 from meshnode.optimization.results import merge_failures
-from meshnode.optimization.sampling import bootstrap_factor
+from meshnode.optimization.sampling import JobBudget, bootstrap_factor
 from meshnode.optimization.score_scale import demo_threshold, real_scores
 from meshnode.optimization.search_space import Candidate, State, Trial
 from meshnode.optimization.search_versions import SearchRules
@@ -68,6 +68,7 @@ class TrialRunner:
     """The evaluations of one run. on_change: called when one of them makes progress.
 
     spent: by the whole run. warnings: those of all evaluations. scored: the examples of a trial that is complete.
+    is_replayable: its requests must not depend on timing, because a job may replay them.
     """
 
     def __init__(
@@ -83,7 +84,8 @@ class TrialRunner:
     ) -> None:
         self.spent: Spent | None = None
         self.warnings: set[str] = set()
-        self.scored = 0
+        self.scored, self.is_replayable = 0, request.in_process is not None
+        self._costs: list[dict[int, float]] = []  # of each evaluation
         self._mesh, self._program, self._request, self._run, self._run_id = mesh, program, request, run, run_id
         self._pinned, self._on_change, self._rules = pinned, on_change, rules
         self._pace = RunRateLimiter(request.rate) if request.rate is not None else None
@@ -98,7 +100,7 @@ class TrialRunner:
         """Return the settings that evaluate a state. With one seed, concurrent states would pick the same nodes."""
         request, limits = self._request, SchedulerLimits(hedge_samples=HEDGE_SAMPLES)
         # Hedged requests would waste the rate limit, and a job could not replay them.
-        may_hedge = self._pace is None and request.in_process is None
+        may_hedge = self._pace is None and not self.is_replayable
         return Settings(
             local=None if request.in_process is None else request.in_process.run,
             metric=request.metric,
@@ -143,6 +145,7 @@ class TrialRunner:
         if is_program and good is not None and not (good_examples := self._good_examples[str(state.get(MODEL))]):
             good_examples.append(GoodExample(good, pack(dict(good)), split_model(settings.state)[0], None))
         evaluation.on_change.append(lambda: self._changed(evaluation))
+        self._costs.append(evaluation.costs)
         self._open[evaluation] = state if is_program else None
         return evaluation
 
@@ -157,7 +160,7 @@ class TrialRunner:
             self._conditions.add(one for one in facts if one[0] != "variables" or one[1] not in own)
 
     async def price(
-        self, state: State, examples: Sequence[Mapping[str, Any]], demos: int, shows_labeled: bool
+        self, state: State, examples: Sequence[Mapping[str, Any]], demos: int, shows_labeled: bool, job: JobBudget
     ) -> float:
         """Return the dollars that a run of this state may cost, or 0 if that is unknown. Stores nothing.
 
@@ -168,6 +171,7 @@ class TrialRunner:
         priced.on_change.append(lambda: self._changed(priced))
         with suppress(AppError):  # the state's trial reports it
             await priced.run(range(len(examples)))
+        job.add_priced(priced)
         usd = 0.0 if self._request.in_process else sum(priced.costs.values())
         if self.spent is not None and (self._request.in_process or callable(self._request.metric)):
             usd = max(usd, self.spent.usd - (before.usd if before else 0.0))  # rows lack a judge in this process
@@ -184,6 +188,13 @@ class TrialRunner:
     def mixed(self) -> list[str]:
         """Return the conditions that have changed."""
         return mixed(self._conditions.describe())
+
+    @property
+    def counted(self) -> Spent | None:
+        """The spending that the reserve goes by. For a job it includes replayed responses, unlike the records."""
+        if self.is_replayable and self._request.in_process is None:
+            return Spent(math.fsum(usd for costs in self._costs for usd in costs.values()), 0, 0, 0)
+        return self.spent
 
     @property
     def evaluated(self) -> int:

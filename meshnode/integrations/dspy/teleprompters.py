@@ -24,6 +24,7 @@ from meshnode.integrations.dspy.proxy import slots_of
 from meshnode.integrations.dspy.report import Report, attach
 from meshnode.integrations.dspy.script_program import ScriptProgram
 from meshnode.integrations.dspy.wide_gepa import MeshGEPA
+from meshnode.jobs.sizes import job_sizes
 from meshnode.optimization import held_out
 from meshnode.optimization.data_split import find_inputs
 from meshnode.optimization.in_process import lone_mesh
@@ -32,6 +33,7 @@ from meshnode.optimization.reflective import width_for_threads
 from meshnode.optimization.request import InProcessRequest, optimization_request, unseen_part
 from meshnode.optimization.results import OptimizationResult, summary
 from meshnode.programs.state_validation import MODEL
+from meshnode.programs.tasks.run_context import run_context
 
 log = structlog.get_logger("meshnode.dspy")
 
@@ -48,6 +50,7 @@ class Optimize(Teleprompter):
     target: a score, such as 85. The result is then the cheapest program that reaches it, or else the best one.
     reflection_lm: writes instructions with GEPA. Without it, only demos and models vary.
     budget_usd: the most to spend, roughly and at list prices. If it does not cover all examples, a sample is scored.
+        In a job, that also holds for what is left of the job's budget.
     max_trials: the number of candidates, including the base.
     max_demos: for each predictor; 0 for none. By default 8, and one set of up to 32 is tried too.
     retrieve: also try showing each input its nearest examples. If that wins, the result wraps the module, which is its
@@ -217,7 +220,8 @@ def _wait_for(work: Coroutine[Any, Any, T]) -> T:
     started: Future[asyncio.Task[T]] = Future()
 
     async def main() -> T:
-        started.set_result(task := asyncio.create_task(work))
+        with run_context(job_sizes=job_sizes()):
+            started.set_result(task := asyncio.create_task(work))
         return await task
 
     with ThreadPoolExecutor(1, thread_name_prefix="search") as thread:

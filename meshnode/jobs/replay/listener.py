@@ -5,11 +5,13 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from contextvars import ContextVar
 from dataclasses import dataclass
+from typing import Any
 from urllib.parse import quote, urlsplit
 
+import msgspec
 from starlette.types import Receive, Scope, Send
 
-from meshnode.errors import MeshError, Unreachable
+from meshnode.errors import InvalidInput, MeshError, Unreachable
 from meshnode.gateway.api_key import new_key
 from meshnode.gateway.app import MAX_BODY, ModelGateway, Offer, ResponseWriter
 from meshnode.gateway.authentication import CredentialError, GatewayKeys, KeyHolder
@@ -27,6 +29,7 @@ from meshnode.jobs.startup._meshnode_redirect import (
     CHECK_HEADER,
     GATEWAY_VARIABLE,
     RUN_HEADER,
+    SIZE_QUESTION,
     TARGET_HEADER,
     UNREACHABLE_HEADER,
     is_catalog,
@@ -95,6 +98,9 @@ class _JobApp(ModelGateway):
             return
         target, checks = Target.parse(headers.get(TARGET_HEADER.encode(), b"")), self._checks
         if question := headers.get(CHECK_HEADER.encode()):
+            if question.startswith(SIZE_QUESTION.encode()):
+                await writer.send_json(200, encode({"value": await checks.first_size(*_size_in(question))}))
+                return
             check = {b"own": checks.is_own, b"vacant": is_vacant}.get(question)
             holds = await (checks.may_send(target.url, target.model) if check is None else check(target.url))
             await writer.send_json(200 if holds else 403, b"{}")
@@ -137,6 +143,15 @@ class _JobApp(ModelGateway):
         except MeshError:
             assert connection is not None
             connection.transport.close()  # as the server did; an error event would have to be in its format
+
+
+def _size_in(question: bytes) -> tuple[bytes, Any]:
+    """Return the key and the value that `first_size` has sent. Raises InvalidInput."""
+    try:
+        _, key, value = question.split(b" ", 2)
+        return key, msgspec.json.decode(value)
+    except (ValueError, msgspec.DecodeError):
+        raise InvalidInput("a request for a size needs a key and a JSON value") from None
 
 
 class Listener:

@@ -25,6 +25,7 @@ from meshnode.models.limits.middleware import limit_error
 from meshnode.models.limits.price_list import find_listed
 from meshnode.models.request_types import Answer, Call
 from meshnode.models.service import Models
+from meshnode.programs.tasks.run_context import JobSizes
 
 _MODEL_HOST = re.compile(
     r"(?:aiplatform\.googleapis\.com|\.(?:openai|ai)\.azure\.com|(?:router|api-inference)\.huggingface\.co)$"
@@ -49,6 +50,7 @@ class ServerChecks:
         self, models: Models, variables: JobVariables, gateway: str, refuse: Callable[[str], Awaitable[bool]]
     ) -> None:
         self.has_own_server = False
+        self.first_size: JobSizes = lambda *_: asyncio.sleep(0)  # set by `SharedAttempt`
         self._gateway = gateway
         self._refuse = refuse
         self._bases: set[tuple[str, str]] = set()

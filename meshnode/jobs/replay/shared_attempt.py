@@ -20,10 +20,12 @@ from meshnode.jobs.reader import JobReader
 from meshnode.jobs.replay.attempt_gateway import AttemptGateway
 from meshnode.jobs.startup._meshnode_redirect import ECONOMY_VARIABLE, GATEWAY_VARIABLE
 from meshnode.mesh import Mesh, Request
+from meshnode.models.limits.run_budget import left_usd
 from meshnode.programs.tasks.model_requests import MAX_WAIT_S, REPORT_EVERY_S, TaskRequests, task_requests
 from meshnode.storage.copies import Delta, Part
 
 READ_BYTES = 256 << 10
+SIZES_SEARCHES = b"sizes searches"  # the key of a decision that jobs of earlier releases lack
 
 
 class JoinAttempt(Request[dict[str, str] | float], array_like=True, frozen=True):
@@ -59,8 +61,9 @@ class AppendOutput(Request[None], array_like=True, frozen=True):
 class SharedAttempt:
     """An attempt while its command runs."""
 
-    def __init__(self, attempt: Attempt, gateway: AttemptGateway, log: JobLog) -> None:
-        self._attempt, self._gateway, self.log = attempt, gateway, log
+    def __init__(self, mesh: Mesh, attempt: Attempt, gateway: AttemptGateway, log: JobLog) -> None:
+        self._mesh, self._attempt, self._gateway, self.log = mesh, attempt, gateway, log
+        gateway.checks.first_size = self._first_size
         self._mark = f"job {attempt.run_id} {attempt.number}"
         self._queued = 0  # the reports of requests that wait for a limit, on any node
         self._waits = task_requests.local[self._mark] = TaskRequests(self._note_wait)
@@ -68,6 +71,11 @@ class SharedAttempt:
         self._responses_before: dict[bytes, int] = {}  # by the key of a decision
         self.submissions: Counter[bytes] = Counter()  # of children, by key
         self.is_open = True
+
+    async def allow_sizing(self) -> None:
+        """Let searches use samples from now on, unless the job has responses that may belong to a whole search."""
+        if not self._gateway.report.recorded:
+            await self.exchange(ExchangeDecision(self._attempt.run_id, SIZES_SEARCHES, b""))
 
     def close(self) -> None:
         """End all streams."""
@@ -120,6 +128,15 @@ class SharedAttempt:
     def pause(self, request: PauseAtBudget) -> None:
         """See `PauseAtBudget`."""
         self._gateway.interrupt(BudgetUsedUp(request.reason, run_id=request.run_id))
+
+    async def _first_size(self, key: bytes, value: Any) -> Any:
+        """See `JobSizes`."""
+        run_id = self._attempt.run_id
+        if await self.exchange(ExchangeDecision(run_id, SIZES_SEARCHES)) is None:
+            return None
+        value = await left_usd(self._mesh, run_id) if value is None else value
+        stored = await self.exchange(ExchangeDecision(run_id, key, msgspec.json.encode(value), True))
+        return value if stored is None else msgspec.json.decode(stored)
 
     def _note_wait(self, _seconds: float) -> None:
         self._queued += 1

@@ -30,6 +30,7 @@ ECONOMY_VARIABLE = "_MESHNODE_JOB_ECONOMY"
 ROUTE = "to"
 TARGET_HEADER = "x-meshnode-target"
 CHECK_HEADER = "x-meshnode-check"  # "own", "vacant" or "send": a question about the target, answered by 200 or 403
+SIZE_QUESTION = "size"  # a further one, which is followed by a key and a value; see `first_size`
 RUN_HEADER = "x-meshnode-run"
 TIMEOUT_HEADER = "x-meshnode-timeout"  # the seconds after which the client gives up
 STATELESS_HEADER = "x-meshnode-stateless"  # no later request will continue this response by its id
@@ -144,15 +145,26 @@ def _check_unknown_post(url: str, body: bytes) -> None:
 
 @functools.lru_cache(1024)
 def _check(question: str, url: str, model: str = "", _known_servers: int = 0) -> bool:
-    """Ask the gateway about a URL; see `server_checks`. A plain socket, because the HTTP clients are hooked."""
+    """Ask the gateway about a URL; see `server_checks`."""
+    return _ask(question, url, model)[9:12] == b"200"
+
+
+def first_size(key: bytes, value: Any) -> Any:
+    """See `JobSizes`. Blocks. A host of an earlier release takes this for a check, and responds without a value."""
+    reply = _ask(f"{SIZE_QUESTION} {key.hex()} {json.dumps(value)}", "http://localhost/", "")
+    return json.loads(reply.partition(b"\r\n\r\n")[2]).get("value")
+
+
+def _ask(question: str, url: str, model: str) -> bytes:
+    """Return the gateway's whole response. A plain socket, because the HTTP clients are hooked."""
     to, target = urlsplit(GATEWAY), json.dumps({"url": url, "model": model})
     head = f"GET {to.path}/{ROUTE} HTTP/1.1", f"host: {to.netloc}", f"{CHECK_HEADER}: {question}"
     with socket.create_connection((to.hostname, to.port or 80), None) as connection, connection.makefile("rb") as reply:
         connection.sendall("\r\n".join([*head, f"{TARGET_HEADER}: {target}", "connection: close", "", ""]).encode())
-        status = reply.read()[9:12]
-    if status not in (b"200", b"403"):  # which must not be cached
+        response = reply.read()
+    if response[9:12] not in (b"200", b"403"):  # which must not be cached
         raise ConnectionRefusedError(errno.ECONNREFUSED, "the job's gateway could not check this request")
-    return status == b"200"
+    return response
 
 
 def is_catalog(url: str) -> bool:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 
 import structlog
 from msgspec.structs import replace
@@ -131,6 +131,18 @@ async def charged_usd(mesh: Mesh, run_id: str) -> float:
     nodes = {mesh.me.node_id, *(member.node_id for member in replica_candidates(mesh))}
     sums = await with_children(mesh, GetSpend("run", only=run_id), lambda one: mesh_spend(mesh, nodes, one, REQUEST_S))
     return sum(one.money for one in sums) / NANO
+
+
+async def left_usd(mesh: Mesh, run_id: str) -> float | None:
+    """Return the least that is left of the budgets of a run, its sweep and the jobs above it; None without any."""
+    machine, left = mesh.state.machine, list[float]()
+    for run in (run_id, *machine.runs.charged_with(run_id)):
+        if (account := machine.ledger.get(account_of_run(run))) is not None and (limit := account.rules.money):
+            left.append((limit - sum(period.spent() for period in account.periods.values())) / NANO)
+            with suppress(MeshError):  # the ledger is seconds behind the records
+                record = machine.runs.get(run)
+                left.append(((record and record.budget) or limit / NANO) - await charged_usd(mesh, run))
+    return max(0.0, min(left)) if left else None
 
 
 async def with_children(

@@ -24,11 +24,25 @@ from meshnode.optimization.demos.program_runner import finishes
 from meshnode.optimization.demos.request import SelectionRequest
 from meshnode.optimization.demos.round_evaluations import RoundEvaluations
 from meshnode.optimization.demos.round_spec import RoundSpec
-from meshnode.optimization.sampling import PRICED_EXAMPLES, affordable_runs, bootstrap_factor
+from meshnode.optimization.sampling import (
+    PRICED_EXAMPLES,
+    JobBudget,
+    bootstrap_factor,
+    runs_within,
+    store_runs,
+    stored_runs,
+)
 from meshnode.optimization.state_precheck import predictors_of, shows_demos
 from meshnode.programs.tasks.run_context import current_run
 
-SAMPLED = "to fit the budget, the search was shortened and used {} of {} examples; start a new run to spend more"
+
+def sampled_warning(used: int, examples: int) -> str:
+    """Return the warning of a selection that `fitted` has changed."""
+    whose, unit = ("the", "run") if current_run().job is None else ("the job's", "job")
+    return (
+        f"to fit {whose} budget, the search was shortened and used {used} of {examples} examples; "
+        f"start a new {unit} to spend more"
+    )
 
 
 async def fitted(
@@ -44,6 +58,7 @@ async def fitted(
         return spec
     drawn = [train[index] for index in shuffled(len(train), spec.seed)]
     resumed = None if run is None else run.resumed_from
+    job = JobBudget(spec.program, spec.examples, spec.seed, spec.runs, request.k, request.test_share)
 
     async def price() -> float:
         if resumed is not None and await asyncio.to_thread(resumed.load_checkpoint, spec.run) is not None:
@@ -53,6 +68,7 @@ async def fitted(
         priced = BatchedEvaluation(mesh, spec.program, drawn[:PRICED_EXAMPLES], settings)
         with suppress(AppError):  # the round reports it
             await finishes(priced.run(range(len(priced.examples))), until)
+        job.add_priced(priced)
         if not priced.costs:
             return 0.0
         predictors = await predictors_of(mesh, spec.program, spec.tags)
@@ -60,20 +76,28 @@ async def fitted(
         mean = sum(priced.costs.values()) / len(priced.costs)
         return mean * bootstrap_factor(priced, request.k, shows_labeled=shows_labeled)
 
-    budget_usd = request.budget_usd or _enclosing_budget(mesh, spec)
-    if budget_usd is None and resumed is None:
-        return spec
+    async def budget() -> float | None:
+        own_usd = request.budget_usd or _enclosing_budget(mesh, spec)
+        if current_run().job is None:
+            return own_usd
+        return None if (left_usd := await job.left_usd()) is None else min(left_usd, own_usd or left_usd)
+
+    if (affordable := await stored_runs(run)) is None:
+        if await budget() is None:
+            return spec
+        price_usd = await price()
+        affordable = runs_within(await budget(), price_usd)
+        await store_runs(run, affordable)
     nodes = min(MAX_VALIDATORS, max(1, sum(can_run(one, spec.program, spec.tags) for one in mesh.members())))
-    affordable = await affordable_runs(run, budget_usd, price)
-    used, runs = fit_to_budget(affordable, spec.examples, nodes, request.k, spec.runs, request.test_share)
+    used, runs = await job.size(
+        fit_to_budget(affordable, spec.examples, nodes, request.k, spec.runs, request.test_share)
+    )
     if used < spec.examples:
         spec = replace(spec, train=pack(drawn[: used - held_out_count(used, request.test_share)]), examples=used)
     return replace(spec, runs=runs)
 
 
 def _enclosing_budget(mesh: Mesh, spec: RoundSpec) -> float | None:
-    """Return that of a detached run or a session. A job's does not count: another budget must not prevent a replay."""
-    if current_run().job is not None:
-        return None
+    """Return that of a detached run or a session."""
     rules = mesh.state.machine.ledger.rules(account_of_run(spec.account))
     return current_run().budget_usd or (rules.money / NANO if rules is not None and rules.money else None)

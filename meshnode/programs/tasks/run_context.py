@@ -9,11 +9,17 @@ import re
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import Any, NamedTuple, Protocol
+from typing import Any, NamedTuple, Protocol, TypeAlias
 
 from meshnode.programs.tasks.run_code import RunCode
 
 _NESTED = re.compile(r"(\d{8}-\d{6}-[0-9a-f]{6}|sweep-[0-9a-f]{10}\.\d+)/(.+)")  # an API key's label may have a "/" too
+
+
+#: (key, JSON value) -> the value that the enclosing job got first for this key, so that a replay gets it too. Repeated
+#: keys are numbered. The value None stands for the dollars left of the job's budget. Returns None if there is no
+#: budget, or if the job replays responses from a release that sized no search.
+JobSizes: TypeAlias = Callable[[bytes, Any], Awaitable[Any]]
 
 
 class EnclosingJob(Protocol):
@@ -39,11 +45,13 @@ class RunContext(NamedTuple):
     """The properties of a run that its engine is not given as options.
 
     payer: pays for the model requests of a metric in this process, and for a demo selection that it starts.
-    job: set inside a job. code, budget_usd, wind_down: set by the owner of a detached run, which applies the budget.
+    job, job_sizes: set inside a job.
+    code, budget_usd, wind_down: set by the owner of a detached run, which applies the budget.
     """
 
     payer: str = ""
     job: EnclosingJob | None = None
+    job_sizes: JobSizes | None = None
     code: RunCode | None = None
     budget_usd: float | None = None
     wind_down: StopRequests | None = None
