@@ -15,7 +15,7 @@ BASE_RUNS = 400  # a search makes these (fewer on a tiny data set), and RUNS_PER
 RUNS_PER_EXAMPLE = 4
 MIN_SAMPLE = 4 * MIN_TEST  # the fewest examples that have a held-out test
 BUDGET_SHARE = 0.85  # the rest covers an error in the price
-TEACHER_COST = 2  # in runs; its prompt has twice the demos
+TEACHER_COST = 2  # in runs, at least; by default its prompt has twice the demos
 
 
 def held_out_count(examples: int, share: float = TEST_SHARE) -> int:
@@ -37,14 +37,27 @@ def search_budget(examples: int, nodes: int, runs: int) -> int:
     return max(1, min(useful, runs * (nodes - f) // (2 * f + 1)))
 
 
-def fit_to_budget(affordable: float, examples: int, nodes: int, k: int, runs: int, share: float) -> tuple[int, int]:
+def teacher_cost(k: int, labeled: int) -> int:
+    """Return the cost of a teacher's run with so many demos, in runs with k demos."""
+    return max(TEACHER_COST, round((1 + labeled) / (1 + k)))
+
+
+def fewest_runs(nodes: int, k: int, share: float, teacher: int) -> int:
+    """Return the cost in runs of the smallest selection that `fit_to_budget` makes."""
+    shared = teacher * source_count(MIN_SAMPLE, k) + 2 * held_out_count(MIN_SAMPLE, share)
+    return (SETUP_RUNS + FIRST_BATCH) * nodes + shared
+
+
+def fit_to_budget(
+    affordable: float, examples: int, nodes: int, k: int, runs: int, share: float, teacher: int
+) -> tuple[int, int]:
     """Return the examples to use and the scoring runs of each node, for a budget of so many runs in all."""
     left = int(BUDGET_SHARE * affordable) - SETUP_RUNS * nodes
     whole = estimated_runs(examples, nodes, k, runs, scores_vary=True, test_share=share)
-    if whole + (TEACHER_COST - 1) * source_count(examples, k) <= left:
+    if whole + (teacher - 1) * source_count(examples, k) <= left:
         return examples, runs
     used = min(examples, max(MIN_SAMPLE, left // (RUNS_PER_EXAMPLE + 1)))
-    left -= TEACHER_COST * source_count(used, k) + 2 * held_out_count(used, share)
+    left -= teacher * source_count(used, k) + 2 * held_out_count(used, share)
     return used, min(runs, max(FIRST_BATCH, left // nodes))
 
 

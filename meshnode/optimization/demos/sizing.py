@@ -7,19 +7,21 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
+import structlog
 from msgspec.structs import replace
 
 from consensus.machines.ledger import NANO
 from consensus.machines.rounds import MAX_VALIDATORS
 from meshnode.core.serialization import pack
-from meshnode.errors import AppError
+from meshnode.core.text.money import dollars
+from meshnode.errors import AppError, BudgetUsedUp
 from meshnode.evaluation.batched import BatchedEvaluation
 from meshnode.evaluation.racing import shuffled
 from meshnode.evaluation.run_writer import OpenRun
 from meshnode.evaluation.scheduler.eligible_nodes import can_run
 from meshnode.mesh import Mesh
 from meshnode.models.limits.run_budget import account_of_run
-from meshnode.optimization.demos.estimate import MIN_SAMPLE, fit_to_budget, held_out_count
+from meshnode.optimization.demos.estimate import MIN_SAMPLE, fewest_runs, fit_to_budget, held_out_count, teacher_cost
 from meshnode.optimization.demos.program_runner import finishes
 from meshnode.optimization.demos.request import SelectionRequest
 from meshnode.optimization.demos.round_evaluations import RoundEvaluations
@@ -34,6 +36,10 @@ from meshnode.optimization.sampling import (
 )
 from meshnode.optimization.state_precheck import predictors_of, shows_demos
 from meshnode.programs.tasks.run_context import current_run
+
+log = structlog.get_logger("meshnode.demos")
+
+ADVISED_MARGIN = 1.5  # the next pricing may differ, and requests in flight reserve more than they cost
 
 
 def sampled_warning(used: int, examples: int) -> str:
@@ -53,7 +59,10 @@ async def fitted(
     run: OpenRun | None,
     until: float,
 ) -> RoundSpec:
-    """Return the specification with as many examples and runs as are affordable. until: ends the pricing."""
+    """Return the specification with as many examples and runs as are affordable. until: ends the pricing.
+
+    Raises BudgetUsedUp if even the smallest selection is not. A job only warns, since its script could not pause.
+    """
     if spec.examples <= MIN_SAMPLE:
         return spec
     drawn = [train[index] for index in shuffled(len(train), spec.seed)]
@@ -82,15 +91,24 @@ async def fitted(
             return own_usd
         return None if (left_usd := await job.left_usd()) is None else min(left_usd, own_usd or left_usd)
 
+    nodes = min(MAX_VALIDATORS, max(1, sum(can_run(one, spec.program, spec.tags) for one in mesh.members())))
+    teacher = teacher_cost(request.k, request.labelled if spec.predictors else 0)
     if (affordable := await stored_runs(run)) is None:
         if await budget() is None:
             return spec
         price_usd = await price()
         affordable = runs_within(await budget(), price_usd)
+        if affordable < (needed := PRICED_EXAMPLES + fewest_runs(nodes, request.k, request.test_share, teacher)):
+            problem = (
+                f"a budget of {dollars(affordable * price_usd)} is too small to select {request.k} demos, "
+                f"and {dollars(ADVISED_MARGIN * needed * price_usd)} is enough"
+            )
+            if current_run().job is None:
+                raise BudgetUsedUp(problem, run_id=spec.account)
+            log.warning(f"{problem}; the job may pause before it has a result")
         await store_runs(run, affordable)
-    nodes = min(MAX_VALIDATORS, max(1, sum(can_run(one, spec.program, spec.tags) for one in mesh.members())))
     used, runs = await job.size(
-        fit_to_budget(affordable, spec.examples, nodes, request.k, spec.runs, request.test_share)
+        fit_to_budget(affordable, spec.examples, nodes, request.k, spec.runs, request.test_share, teacher)
     )
     if used < spec.examples:
         spec = replace(spec, train=pack(drawn[: used - held_out_count(used, request.test_share)]), examples=used)

@@ -1,5 +1,7 @@
 """Both searches give a tested result on far more examples than their budget covers."""
 
+import re
+
 import pytest
 
 import meshnode
@@ -72,6 +74,18 @@ def test_a_selection_uses_a_sample_and_keeps_it_when_resumed(running, tmp_path):
     before = model.total
     assert mesh.demos.select("paid", DATA, budget_usd=50, run=chosen.run, **options).held_out == chosen.held_out
     assert model.total == before
+
+
+@pytest.mark.slow
+def test_a_selection_refuses_too_small_a_budget_and_names_a_sufficient_one(running, tmp_path):
+    (mesh, model), runs = running, []
+    options, before = {"k": 4, "seed": 1, "store": f"sqlite:///{tmp_path}/db"}, model.total
+    with pytest.raises(meshnode.BudgetUsedUp, match=r"0\.02 USD is too small to select 4 demos") as refused:
+        mesh.demos.select("paid", DATA, budget_usd=0.02, on_run=runs.append, **options)
+    assert model.total - before == 4
+    enough_usd = float(re.search(r"([\d.]+) USD is enough", str(refused.value))[1])
+    chosen = mesh.demos.select("paid", DATA, budget_usd=enough_usd, run=runs[0], **options)
+    assert (len(chosen.demos), chosen.held_out.score) == (4, 100)
 
 
 @pytest.mark.slow
