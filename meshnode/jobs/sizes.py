@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from functools import partial
 
 from meshnode.jobs.startup._meshnode_redirect import GATEWAY, first_size
 from meshnode.programs.tasks.run_context import JobSizes
@@ -11,4 +10,4 @@ from meshnode.programs.tasks.run_context import JobSizes
 
 def job_sizes() -> JobSizes | None:
     """Return the stored sizes of this process's job, if it has one."""
-    return partial(asyncio.to_thread, first_size) if GATEWAY else None
+    return (lambda key, value: asyncio.to_thread(first_size, key, value)) if GATEWAY else None
