@@ -10,10 +10,12 @@ import asyncio
 import contextvars
 import hashlib
 import inspect
+import math
 import random
 import re
+import threading
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import lru_cache, partial
 from typing import Any
@@ -38,6 +40,7 @@ from meshnode.integrations.dspy.structure import named_predictors
 from meshnode.integrations.dspy.wide_gepa import propose_whole
 from meshnode.integrations.dspy_requests import OBSERVER_SETTING, observe_requests
 from meshnode.models.limits.prices import cost_of
+from meshnode.optimization.demo_kinds import LARGER
 from meshnode.optimization.reflective import WIDTH
 from meshnode.optimization.reflective.reflection_tasks import CUT_OFF, Reflection
 from meshnode.optimization.search_space import State, digest
@@ -56,7 +59,7 @@ _ADDRESS = re.compile(r" at 0x[0-9a-f]+")  # differs in each process
 class ScriptProgram:
     """An `InProcessProgram` for a DSPy module. It runs in the DSPy context in which it was created; `close` it.
 
-    models: the candidates' LMs by name. budget_usd: no task starts once this much is spent.
+    models: the candidates' LMs by name. budget_usd: no task starts if this much is spent, or may be by running ones.
     """
 
     def __init__(
@@ -88,6 +91,9 @@ class ScriptProgram:
         self._runs: dict[int, dict[str, Any]] = {}  # by trace key, in the format of DSPy's trajectories
         self._running_copy = lru_cache(MAX_COPIES)(self._copy_to_run)
         self._spent: Spent | None = None
+        self._spending = threading.Condition()  # guards `_spent` and the next two
+        self._prices: dict[Hashable, float] = {}  # the dollars of the costliest task of each kind
+        self._running: list[Hashable] = []  # the kind of each task
         self._context = contextvars.copy_context()
         self._threads = ThreadPoolExecutor(slots, thread_name_prefix="optimize")
         self._reflections = ThreadPoolExecutor(WIDTH, thread_name_prefix="reflection")
@@ -155,26 +161,52 @@ class ScriptProgram:
         }
 
     async def _in_thread(self, threads: ThreadPoolExecutor, work: Callable[..., TaskReply], task: RunTask) -> TaskReply:
-        def metered() -> tuple[TaskReply, list[usage.Use]]:
-            if self._budget_usd is not None and self._spent is not None and self._spent.usd >= self._budget_usd:
-                error = BudgetUsedUp(f"the budget of {dollars(self._budget_usd)} is used up", run_id=task.run_id)
-                return TaskReply(error=TaskError.from_exception(error)), []
-            usage.counted_also.set(tally := usage.Tally())
-            with dspy.context(usage_tracker=MetricsUsageTracker()):
-                reply = work(task, tally)
-            return reply, [*(reply.account.uses if reply.account else ()), *tally.take()]
+        kind = work, task.state, task.options and task.options.model
 
-        reply, uses = await asyncio.wrap_future(threads.submit(self._context.copy().run, metered))
-        for use in uses:
-            before, usd = self._spent or Spent(0.0, 0, 0, 0), cost_of(use)
-            self._spent = Spent(
-                before.usd + (usd or 0.0),
-                before.calls + use.answered,
-                before.prompt_tokens + use.prompt_tokens,
-                before.completion_tokens + use.completion_tokens,
-                before.unpriced_calls + (use.answered if usd is None else 0),
-            )
+        def metered() -> TaskReply:
+            if not self._begin(kind):
+                error = BudgetUsedUp(f"the budget of {dollars(self._budget_usd or 0.0)} is used up", run_id=task.run_id)
+                return TaskReply(error=TaskError.from_exception(error))
+            usage.counted_also.set(tally := usage.Tally())
+            reply = TaskReply()
+            try:
+                with dspy.context(usage_tracker=MetricsUsageTracker()):
+                    reply = work(task, tally)
+            finally:
+                self._end(kind, [*(reply.account.uses if reply.account else ()), *tally.take()])
+            return reply
+
+        reply = await asyncio.wrap_future(threads.submit(self._context.copy().run, metered))
         return self._ranked(reply, task) if self.unpriced and task.options and task.options.model else reply
+
+    def _begin(self, kind: Hashable) -> bool:
+        """Wait while the running tasks may use up the budget. Return False if it is used up."""
+        with self._spending:
+            while self._budget_usd is not None:
+                if (left := self._budget_usd - (self._spent.usd if self._spent else 0.0)) <= 0:
+                    return False
+                unknown_usd = (1 + LARGER) * max(self._prices.values(), default=math.inf)  # with the most demos
+                if sum(self._prices.get(one, unknown_usd) for one in self._running) < left:
+                    break
+                self._spending.wait()
+            self._running.append(kind)
+        return True
+
+    def _end(self, kind: Hashable, uses: Sequence[usage.Use]) -> None:
+        with self._spending:
+            self._running.remove(kind)
+            self._spending.notify_all()
+            costs = [cost_of(use) for use in uses]
+            self._prices[kind] = max(self._prices.get(kind, 0.0), sum(filter(None, costs)))
+            for use, usd in zip(uses, costs, strict=True):
+                before = self._spent or Spent(0.0, 0, 0, 0)
+                self._spent = Spent(
+                    before.usd + (usd or 0.0),
+                    before.calls + use.answered,
+                    before.prompt_tokens + use.prompt_tokens,
+                    before.completion_tokens + use.completion_tokens,
+                    before.unpriced_calls + (use.answered if usd is None else 0),
+                )
 
     def _ranked(self, reply: TaskReply, task: RunTask) -> TaskReply:
         """Give a row a nominal cost that puts the models in their listed order, since their prices are unknown."""

@@ -4,6 +4,7 @@ import json
 import re
 import sys
 from collections import Counter
+from contextlib import suppress
 
 import dspy
 import pytest
@@ -128,6 +129,15 @@ def test_the_budget_ends_the_search(router):
     best = Optimize(routed, budget_usd=0.005, max_demos=3).compile(dspy.Predict("ticket -> team"), **DATA)
     assert not best.report.complete
     assert best.report.spent_usd < 0.005 + 8 * 0.0003, "only the requests in flight exceed it"
+
+
+@pytest.mark.parametrize("budget_usd", [0.0005, 0.001, 0.002])
+def test_a_small_budget_is_exceeded_by_at_most_one_run(router, budget_usd):
+    optimizer = Optimize(routed, budget_usd=budget_usd, **SMALL)
+    with suppress(meshnode.BudgetUsedUp):
+        optimizer.compile(dspy.Predict("ticket -> team"), trainset=tickets(0, 400))
+    costs = [(100 * len(one["messages"]) * 0.15 + 5 * 0.6) / 1e6 for one in router.bodies]
+    assert sum(costs) <= budget_usd + 2 * max(costs), "DSPy may repeat a request with its JSON adapter"
 
 
 def test_examples_without_inputs_are_rejected(router):
