@@ -246,7 +246,9 @@ class Evaluation:
         try:
             await self._task_context.ready()
             self._nodes.open()
-            waits = report_wait_reasons(self._mesh, lambda: self._rows.done, self._contention_reason, self._wait_for)
+            waits = report_wait_reasons(
+                self._mesh, self._settings.run_id, lambda: self._rows.done, self._contention_reason, self._wait_for
+            )
             stop = on_wind_down(self._settings.run_id, self._end_soon)
             for helper in (stop, self._read(), self._tick_loop(), self._nodes.follow(), waits, self._poll_spend()):
                 helpers.append(self._loop.create_task(helper))

@@ -12,6 +12,14 @@ def amount(usd: float) -> str:
     return f"{usd:.{1 - math.floor(math.log10(usd))}f}".rstrip("0")
 
 
+def distinct_dollars(larger: float, smaller: float) -> tuple[str, str]:
+    """Format two amounts like `dollars`, or with the further decimals that tell them apart."""
+    texts, decimals = (amount(larger), amount(smaller)), len(amount(larger).partition(".")[2])
+    while texts[0] == texts[1] and larger != smaller and (decimals := decimals + 1) <= 9:
+        texts = f"{larger:,.{decimals}f}", f"{smaller:,.{decimals}f}"
+    return f"{texts[0]} USD", f"{texts[1]} USD"
+
+
 def dollars(usd: float) -> str:
     """Format an amount followed by "USD"."""
     return f"{amount(usd)} USD"

@@ -23,7 +23,7 @@ from consensus.machines.ledger import NANO, NONE, By, Kind, Ledger, Limit, Per, 
 from meshnode.core.audit import Actor, acting_as, audit
 from meshnode.core.fan_out import request_all
 from meshnode.core.task_context import UNKNOWN_USER
-from meshnode.core.text.money import dollars
+from meshnode.core.text.money import distinct_dollars
 from meshnode.errors import BudgetUsedUp, InvalidInput, MeshError, NoLeader, Overloaded
 from meshnode.mesh import Caller, Mesh, Request
 from meshnode.models.limits.abandoned_requests import AbandonedRequests
@@ -540,9 +540,10 @@ class LimitService:
         if detail:
             message += f": {detail}"
         elif self._shares is not None and (left := self._shares.left(account)):
+            cost, rest = distinct_dollars(charge.money / NANO, left / NANO)
             message = (
                 f"the budget of {name_of(account)} is used up for this call ({budget}): it might cost "
-                f"{dollars(charge.money / NANO)}, more than the {dollars(left / NANO)} that is left"
+                f"{cost}, more than the {rest} that is left"
             )
             remedy = "set max_tokens on the call, or raise the budget"
         if scope == "run":

@@ -14,7 +14,9 @@ import pytest
 from consensus.machines.formats import NEWEST, SINCE
 from consensus.machines.ledger import NANO, NONE, Limit, Rules
 from meshnode.core.config.node import Config
+from meshnode.core.text.money import distinct_dollars
 from meshnode.errors import BudgetUsedUp, InvalidInput, RemoteError
+from meshnode.evaluation.spending import wait_reason
 from meshnode.models.limits.accounts import fields_of, read_budget, read_rules, server_account
 from meshnode.models.limits.remove_limit import end
 from meshnode.models.limits.service import LimitService
@@ -86,6 +88,20 @@ async def test_no_request_bypasses_a_limit_while_the_replica_lags(monkeypatch: p
         await asyncio.gather(*pending, return_exceptions=True)
 
 
+async def test_a_run_does_not_report_that_it_waits_for_the_budget_of_another(monkeypatch) -> None:
+    reasons = {"the limit of run r1: 0.50 USD": 3, "the limit of gpt: 20 a minute": 1}
+    async with mesh({}) as (node,):
+        monkeypatch.setattr(node.models.limits, "waiting", lambda: reasons)
+        assert await wait_reason(node.mesh, "r1") == "waiting for the limit of run r1: 0.50 USD"
+        assert await wait_reason(node.mesh, "r2") == "waiting for the limit of gpt: 20 a minute"
+
+
+def test_a_cost_and_a_smaller_remainder_never_look_equal() -> None:
+    assert distinct_dollars(0.5, 0.25) == ("0.50 USD", "0.25 USD")
+    assert distinct_dollars(0.1234, 0.1229) == ("0.1234 USD", "0.1229 USD")
+    assert distinct_dollars(0.000221, 0.000219) == ("0.000221 USD", "0.000219 USD")
+
+
 async def test_exhausted_budget_only_blocks_its_own_account() -> None:
     async with Stub(completion("hello")) as stub:  # 9 tokens in, of which 4 are cached, 2 out
         models = {"gpt": {"base": stub.base, "price_input": 1000, "price_output": 1000}}
@@ -99,7 +115,7 @@ async def test_exhausted_budget_only_blocks_its_own_account() -> None:
             message = json.loads(await (await node.models.ask(call(run="r1"))).read())["error"]["message"]
             prefix, cost, left, _ = re.split(r": it might cost |, more than the | that is left", message)
             assert prefix == "the budget of run r1 is used up for this call (0.50 USD)"
-            assert 0 < float(left.removesuffix(" USD")) <= float(cost.removesuffix(" USD")) < 0.5
+            assert 0 < float(left.removesuffix(" USD")) < float(cost.removesuffix(" USD")) < 0.5
             assert (await node.models.ask(call(run="r2"))).status == 200
             (sum_of_r1,) = [one for one in node.models.spending.sums("run", 0) if one.name == "r1"]
             assert (sum_of_r1.calls, sum_of_r1.money) == (paid, paid * 11 * NANO // 1000)
