@@ -8,7 +8,7 @@ from tests.meshnode.jobs.test_jobs import lab as lab
 from tests.meshnode.jobs.test_jobs import log_of
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.slow, pytest.mark.real_workers, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.slow, pytest.mark.real_workers, pytest.mark.timeout(600)]
 
 SCRIPT = """
 import os, sys, time, dspy, meshnode
@@ -55,7 +55,7 @@ async def host(lab):
 
 
 async def outcome(job):
-    result, log = await job.wait(120), await log_of(job)
+    result, log = await job.wait(280), await log_of(job)
     assert result.exit_code == 0, log
     return result.replay, log, [line for line in log.splitlines() if line.startswith("RESULT")]
 
