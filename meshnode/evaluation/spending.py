@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import re
 from collections import Counter
 from collections.abc import Callable
 
@@ -24,7 +23,6 @@ from meshnode.programs.tasks.run_context import split_payer
 POLL_S = 2.0
 SLOW_S = 25.0  # rows per second; faster runs report no wait reason
 SAMPLED_NODES = 16  # nodes per poll; repeated sampling soon finds a congested one
-_LIMIT_OF_RUN = re.compile(r"the limit of run (.+): ")  # nodes of all releases report their reasons as text
 
 
 async def spent_on(mesh: Mesh, run_id: str, *, is_exact: bool = True) -> Spent | None:
@@ -72,30 +70,23 @@ async def report_wait_reasons(
     while True:
         before = done()
         await asyncio.sleep(POLL_S)
-        report(await wait_reason(mesh, run_id) or crowded() if done() - before < SLOW_S * POLL_S else None)
+        report(await _waiting(mesh, run_id) or crowded() if done() - before < SLOW_S * POLL_S else None)
 
 
-async def wait_reason(mesh: Mesh, run_id: str) -> str | None:
-    """Return why most requests wait, apart from the budgets that do not apply to this run."""
+async def _waiting(mesh: Mesh, run_id: str) -> str | None:
     payer, inner_run = split_payer(run_id)
-    own = {payer, inner_run, *mesh.state.machine.runs.charged_with(payer)}
-
-    def applies(reason: str) -> bool:
-        return (found := _LIMIT_OF_RUN.match(reason)) is None or found[1] in own
-
+    runs = (payer, inner_run, *mesh.state.machine.runs.charged_with(payer))
     living = [member.node_id for member in mesh.members() if member.state == "alive"]
     sampled = chance.sample(living, min(SAMPLED_NODES, len(living)))
-    if limit := await _top_reason(mesh, sampled, GetQuotaWaiters(), applies):
+    if limit := await _top_reason(mesh, sampled, GetQuotaWaiters(runs)):
         return f"waiting for {limit}"
-    refusal = await _top_reason(mesh, sampled, GetRetryWaiters(), applies)
+    refusal = await _top_reason(mesh, sampled, GetRetryWaiters())
     return f"waiting: {refusal}" if refusal else None
 
 
-async def _top_reason(
-    mesh: Mesh, nodes: list[str], request: Request[dict[str, int]], applies: Callable[[str], bool]
-) -> str | None:
+async def _top_reason(mesh: Mesh, nodes: list[str], request: Request[dict[str, int]]) -> str | None:
     """Return the most common wait reason among these nodes."""
     found: Counter[str] = Counter()
     for reasons in (await request_all(mesh, nodes, request, timeout_s=POLL_S)).replies.values():
         found.update(reasons)
-    return next((reason for reason, _ in found.most_common() if applies(reason)), None)
+    return found.most_common(1)[0][0] if found else None

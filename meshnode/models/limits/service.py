@@ -10,7 +10,7 @@ import asyncio
 import math
 import time
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any, ClassVar
@@ -59,11 +59,12 @@ clock: Callable[[], float] = partial(time.clock_gettime, getattr(time, "CLOCK_BO
 
 
 class GetQuotaWaiters(Request[dict[str, int]], array_like=True, frozen=True):
-    """Request for the number of calls waiting at a node's endpoints, by reason."""
+    """Request for the number of calls waiting at a node's endpoints, by reason. runs: see `LimitService.waiting`."""
 
     command: ClassVar[str] = "mesh.models.waiting"
     channel: ClassVar[ChannelName] = "coordination"
     reply: ClassVar[Any] = dict[str, int]
+    runs: tuple[str, ...] = ()
 
 
 class Tickets(Request[None], array_like=True, frozen=True):
@@ -297,14 +298,17 @@ class LimitService:
             self._admit(self._shares.leave(clock(), charge, tokens=tokens, money=money))
             self._schedule_renewal()
 
-    def waiting(self) -> dict[str, int]:
-        """Return the number of waiting requests, by human-readable reason."""
+    def waiting(self, runs: Collection[str] = ()) -> dict[str, int]:
+        """Return the number of waiting requests, by human-readable reason. runs: omit the budgets of all others."""
         found: dict[str, int] = {}
         if self._shares is not None:
-            reason = ""
+            reason, run = "", ""
             for charge in self._shares.waiting:
-                reason = self._wait_reason(*charge.lacks) if charge.lacks is not None else reason
-                found[reason] = found.get(reason, 0) + 1 + charge.behind
+                if charge.lacks is not None:
+                    scope, _, name = charge.lacks[0].partition(" ")
+                    reason, run = self._wait_reason(*charge.lacks), name if scope == "run" else ""
+                if not (runs and run) or run in runs:
+                    found[reason] = found.get(reason, 0) + 1 + charge.behind
         return found
 
     async def release_leases(self) -> None:

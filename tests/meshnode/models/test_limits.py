@@ -16,10 +16,9 @@ from consensus.machines.ledger import NANO, NONE, Limit, Rules
 from meshnode.core.config.node import Config
 from meshnode.core.text.money import distinct_dollars
 from meshnode.errors import BudgetUsedUp, InvalidInput, RemoteError
-from meshnode.evaluation.spending import wait_reason
 from meshnode.models.limits.accounts import fields_of, read_budget, read_rules, server_account
 from meshnode.models.limits.remove_limit import end
-from meshnode.models.limits.service import LimitService
+from meshnode.models.limits.service import GetQuotaWaiters, LimitService
 from meshnode.models.limits.spend_checkpoint import SpendCheckpoint
 from meshnode.models.limits.spend_records import GetSpend, SpendRecords, SpendTotal
 from meshnode.models.request_types import Call, Origin, Usage
@@ -88,12 +87,19 @@ async def test_no_request_bypasses_a_limit_while_the_replica_lags(monkeypatch: p
         await asyncio.gather(*pending, return_exceptions=True)
 
 
-async def test_a_run_does_not_report_that_it_waits_for_the_budget_of_another(monkeypatch) -> None:
-    reasons = {"the limit of run r1: 0.50 USD": 3, "the limit of gpt: 20 a minute": 1}
-    async with mesh({}) as (node,):
-        monkeypatch.setattr(node.models.limits, "waiting", lambda: reasons)
-        assert await wait_reason(node.mesh, "r1") == "waiting for the limit of run r1: 0.50 USD"
-        assert await wait_reason(node.mesh, "r2") == "waiting for the limit of gpt: 20 a minute"
+async def test_a_run_does_not_report_that_it_waits_for_the_budget_of_another() -> None:
+    async def later(*arguments) -> None:
+        await may_respond.wait()
+        await completion("hello")(*arguments)
+
+    may_respond, prices = asyncio.Event(), {"price_input": 1000, "price_output": 1000}
+    async with Stub(later) as stub, mesh({"gpt": {"base": stub.base, **prices}}) as (node,):
+        await node.models.limits.set("run r1", Rules(money=NANO // 2))
+        pending = [asyncio.create_task(node.models.ask(call(n, run="r1"))) for n in range(60)]
+        await until(lambda: stub.asked and any("run r1" in one for one in node.models.limits.waiting(["r1"])))
+        assert await node.mesh.request(node.mesh.me.node_id, GetQuotaWaiters(("r2",))) == {}
+        may_respond.set()
+        await asyncio.gather(*pending)
 
 
 def test_a_cost_and_a_smaller_remainder_never_look_equal() -> None:
