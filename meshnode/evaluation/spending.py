@@ -18,7 +18,7 @@ from meshnode.models.limits.service import GetQuotaWaiters
 from meshnode.models.limits.spend_replication import mesh_spend, replica_candidates, spend_report
 from meshnode.models.routing.advertisements import GetOffers
 from meshnode.models.routing.retry_waiters import GetRetryWaiters
-from meshnode.programs.tasks.run_context import split_payer
+from meshnode.programs.tasks.run_context import current_run
 
 POLL_S = 2.0
 SLOW_S = 25.0  # rows per second; faster runs report no wait reason
@@ -74,8 +74,8 @@ async def report_wait_reasons(
 
 
 async def _waiting(mesh: Mesh, run_id: str) -> str | None:
-    payer, inner_run = split_payer(run_id)
-    runs = (payer, inner_run, *mesh.state.machine.runs.charged_with(payer))
+    is_in_job = current_run().job_sizes is not None  # then its requests wait under the job's id
+    runs = () if is_in_job else (run_id, *mesh.state.machine.runs.charged_with(run_id))
     living = [member.node_id for member in mesh.members() if member.state == "alive"]
     sampled = chance.sample(living, min(SAMPLED_NODES, len(living)))
     if limit := await _top_reason(mesh, sampled, GetQuotaWaiters(runs)):
