@@ -20,6 +20,7 @@ from typing import Any, Literal, TypeAlias
 import msgspec
 
 from meshnode.core.host.user_directories import unix_user
+from meshnode.core.runtime.cleanup import uninterrupted
 from meshnode.errors import AppError, InvalidInput, MeshError, TooLarge, UnknownMethod
 from meshnode.evaluation import forward_rows
 from meshnode.evaluation.request import METRICS, PROMOTION, PreparedRun, RunRequest
@@ -183,7 +184,7 @@ async def open_run(request: RunRequest, prepared: PreparedRun) -> AsyncIterator[
         failure = error
         raise
     finally:
-        await asyncio.shield(close(failure))  # a second Ctrl-C must not lose the final state
+        await uninterrupted(close(failure))  # a second Ctrl-C must not lose the final state
 
 
 def user_at_host() -> str:

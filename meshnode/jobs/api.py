@@ -20,6 +20,7 @@ from consensus.machines.runs import SWEEP_ID, Copy, RunRecord, RunSpec, member_i
 from meshnode.cluster.security.keyfile import KeyFile, make_key
 from meshnode.cluster.security.keyring import KeyRing
 from meshnode.core.audit import audit, current_actor
+from meshnode.core.runtime.cleanup import uninterrupted
 from meshnode.detached.api import DetachedRuns, RunHandle
 from meshnode.detached.children import Parent
 from meshnode.detached.chunks import chunk_parts, read_in_thread
@@ -148,7 +149,7 @@ class Jobs:
                     jobs.append(await self._submit(reusing, files, parent, run_id, values, len(members)))
         except BaseException as error:
             with suppress(MeshError):
-                await asyncio.shield(sweep.cancel())
+                await uninterrupted(sweep.cancel())
             if isinstance(error, OSError) and not isinstance(error, MeshError):
                 raise StorageError(f"cannot buffer the sweep's files: {error.strerror}; check TMPDIR") from None
             raise

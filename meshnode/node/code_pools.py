@@ -12,6 +12,7 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass, field
 from typing import TypeAlias
 
+from meshnode.core.runtime.cleanup import uninterrupted
 from meshnode.errors import Closed, Overloaded
 from meshnode.state.notify_workers import VariablePusher
 from meshnode.workers.pool import WorkerPool
@@ -112,7 +113,7 @@ class CodePools:
     async def discard(self, key: Hashable) -> None:
         """Stop a pool, with the tasks that it still has."""
         for entry in [one for one in self._entries if one.key == key]:
-            await asyncio.shield(self._remove(entry))
+            await uninterrupted(self._remove(entry))
 
     async def close(self) -> None:
         """Stop all pools."""

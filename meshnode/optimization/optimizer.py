@@ -20,6 +20,7 @@ import structlog
 from msgspec.structs import replace
 
 from meshnode.core.legacy_errors import reason_of, run_of
+from meshnode.core.runtime.cleanup import uninterrupted
 from meshnode.errors import AppError, BudgetUsedUp, InvalidInput, MeshError
 from meshnode.evaluation.batched import BatchedEvaluation
 from meshnode.evaluation.dataset import Examples
@@ -178,7 +179,7 @@ class Optimizer:
                 # Shielded: a second Ctrl-C must not lose what is done.
                 done, best = (self._trials(), self._best()) if 0 in self.done else ([], None)
                 ending = self._history.end(state, done, best, self._runner.mixed(), self._held_out, self._runner.spent)
-                await asyncio.shield(ending)
+                await uninterrupted(ending)
         has_limit = self._request.budget_usd is not None or self._job is not None
         if (stop := self._budget_error) is not None and not (has_limit and self._is_own(stop)):
             if self._request.budget_usd is not None and run_of(stop) == self._run_id:

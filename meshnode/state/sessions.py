@@ -26,6 +26,7 @@ import structlog
 
 from consensus.machines.sessions import Renew, Start, Stop
 from consensus.machines.sessions import Sessions as SessionTable
+from meshnode.core.runtime.cleanup import uninterrupted
 from meshnode.core.serialization import pack
 from meshnode.core.task_context import current_session
 from meshnode.errors import InvalidInput, MeshError, NoLeader
@@ -144,7 +145,7 @@ class Session:
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         self._here.close()
-        await asyncio.shield(self.stop())
+        await uninterrupted(self.stop())
 
     def __repr__(self) -> str:
         return f"<session of {self._ttl_s:g} s>"

@@ -6,7 +6,6 @@ An attached run has no record, so its tasks and requests say that it has a budge
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
 
@@ -15,6 +14,7 @@ from msgspec.structs import replace
 
 from consensus.machines.ledger import NANO, NONE, Limit, Rules
 from consensus.machines.runs import UNFINISHED, sweep_of
+from meshnode.core.runtime.cleanup import uninterrupted
 from meshnode.errors import InvalidInput, MeshError
 from meshnode.mesh import Member, Mesh
 from meshnode.models.limits.set_limit import commit_limit
@@ -116,7 +116,7 @@ async def within_budget(mesh: Mesh, run_id: str, budget: float | None) -> AsyncI
         yield
     finally:
         try:
-            await asyncio.shield(commit_limit(mesh.state, Limit(account_of_run(run_id), NONE)))
+            await uninterrupted(commit_limit(mesh.state, Limit(account_of_run(run_id), NONE)))
         except MeshError as error:
             log.warning("could not remove the budget of a finished run", run=run_id, error=str(error))
 
