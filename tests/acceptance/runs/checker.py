@@ -202,6 +202,8 @@ def _had_stored(earlier, charge, faults):
 def _of_spend(world, run, reports):
     if run.id is None:
         return
+    if run.workload.has_children and not any(report.statuses.get(run) for report in reports.values()):
+        return  # it is deleted, and only its status adds up the spending of its children
     sums = {tuple(round(cents, 2) for cents in report.spend[run.id]) for report in reports.values()}
     if len(sums) > 1:
         yield "reports differ", sums
