@@ -134,9 +134,16 @@ async def charged_usd(mesh: Mesh, run_id: str) -> float:
 
 
 async def left_usd(mesh: Mesh, run_id: str) -> float | None:
-    """Return the least that is left of the budgets of a run, its sweep and the jobs above it; None without any."""
+    """Return the least that is left of the budgets of a run, its sweep and the jobs above it; None without any.
+
+    A member of a sweep counts on an equal share of its budget.
+    """
     machine, left = mesh.state.machine, list[float]()
     for run in (run_id, *machine.runs.charged_with(run_id)):
+        shared = machine.ledger.rules(account_of_run(sweep_of(run)))
+        if shared is not None and shared.money and (member := machine.runs.get(run)) is not None:
+            with suppress(MeshError):
+                left.append(shared.money / NANO / member.spec.total - await charged_usd(mesh, run))
         if (account := machine.ledger.get(account_of_run(run))) is not None and (limit := account.rules.money):
             left.append((limit - sum(period.spent() for period in account.periods.values())) / NANO)
             with suppress(MeshError):  # the ledger is seconds behind the records

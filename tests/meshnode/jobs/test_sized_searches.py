@@ -73,6 +73,15 @@ async def test_a_search_fits_the_jobs_budget_and_replays_under_another(lab, host
     assert (lines, replay.replayed, len(router.bodies)) == ([found], paid, paid), log
 
 
+async def test_the_members_of_a_sweep_share_its_budget(lab, host):
+    (lab.folder / "project/script.py").write_text(SCRIPT)
+    command = ["script.py", "Optimize", "{rows}"]
+    sweep = await host[0].jobs.sweep(
+        command, each={"rows": [4000, 4001]}, folder=lab.folder / "project", budget_usd=0.04
+    )
+    assert [one.status for one in (await sweep.wait(120)).members] == ["done"] * 2
+
+
 async def test_a_resumed_search_keeps_its_sample_and_may_spend_the_larger_budget(lab, host):
     job = await lab.submit(host[0], SCRIPT, "Optimize", "4000", "gated", budget_usd=0.005)
     async for text in job.logs(follow=True):
