@@ -19,8 +19,8 @@ from typing import Any, Literal, TypeAlias
 
 import msgspec
 
+from meshnode.core.cleanup import uninterrupted
 from meshnode.core.host.user_directories import unix_user
-from meshnode.core.runtime.cleanup import uninterrupted
 from meshnode.errors import AppError, InvalidInput, MeshError, TooLarge, UnknownMethod
 from meshnode.evaluation import forward_rows
 from meshnode.evaluation.request import METRICS, PROMOTION, PreparedRun, RunRequest

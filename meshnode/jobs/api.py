@@ -20,7 +20,7 @@ from consensus.machines.runs import SWEEP_ID, Copy, RunRecord, RunSpec, member_i
 from meshnode.cluster.security.keyfile import KeyFile, make_key
 from meshnode.cluster.security.keyring import KeyRing
 from meshnode.core.audit import audit, current_actor
-from meshnode.core.runtime.cleanup import uninterrupted
+from meshnode.core.cleanup import uninterrupted
 from meshnode.detached.api import DetachedRuns, RunHandle
 from meshnode.detached.children import Parent
 from meshnode.detached.chunks import chunk_parts, read_in_thread

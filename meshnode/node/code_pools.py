@@ -12,7 +12,7 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass, field
 from typing import TypeAlias
 
-from meshnode.core.runtime.cleanup import uninterrupted
+from meshnode.core.cleanup import uninterrupted
 from meshnode.errors import Closed, Overloaded
 from meshnode.state.notify_workers import VariablePusher
 from meshnode.workers.pool import WorkerPool

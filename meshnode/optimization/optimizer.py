@@ -19,8 +19,8 @@ import msgspec
 import structlog
 from msgspec.structs import replace
 
+from meshnode.core.cleanup import uninterrupted
 from meshnode.core.legacy_errors import reason_of, run_of
-from meshnode.core.runtime.cleanup import uninterrupted
 from meshnode.errors import AppError, BudgetUsedUp, InvalidInput, MeshError
 from meshnode.evaluation.batched import BatchedEvaluation
 from meshnode.evaluation.dataset import Examples

@@ -26,7 +26,7 @@ import structlog
 
 from consensus.machines.sessions import Renew, Start, Stop
 from consensus.machines.sessions import Sessions as SessionTable
-from meshnode.core.runtime.cleanup import uninterrupted
+from meshnode.core.cleanup import uninterrupted
 from meshnode.core.serialization import pack
 from meshnode.core.task_context import current_session
 from meshnode.errors import InvalidInput, MeshError, NoLeader

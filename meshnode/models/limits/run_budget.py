@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from consensus.machines.ledger import NANO, NONE, Limit, Rules
 from consensus.machines.runs import UNFINISHED, sweep_of
-from meshnode.core.runtime.cleanup import uninterrupted
+from meshnode.core.cleanup import uninterrupted
 from meshnode.errors import InvalidInput, MeshError
 from meshnode.mesh import Member, Mesh
 from meshnode.models.limits.set_limit import commit_limit

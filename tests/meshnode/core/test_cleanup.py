@@ -5,7 +5,7 @@ import gc
 
 import pytest
 
-from meshnode.core.runtime.cleanup import uninterrupted
+from meshnode.core.cleanup import uninterrupted
 from meshnode.errors import InvalidInput
 from tests.support.waiting import until
 
