@@ -67,7 +67,9 @@ async def test_jobs_can_be_read_reused_and_resumed(folder, tmp_path):
         third = await node.jobs.submit(["job.py", "more"], folder=tmp_path / "project", reuse="second")
         replay = (await third.wait()).replay
         assert (replay.replayed, replay.masked, replay.requested) == (3, 1, 0)
-        assert (await content_of(third))["log"].splitlines()[0] == expected["second"]["log"].splitlines()[0]
+        lines = (await content_of(third))["log"].splitlines()
+        printed = [line for line in lines if not line.startswith("[meshnode")]  # it warns of newer packages
+        assert printed[0] == expected["second"]["log"].splitlines()[0]
         assert await content_of(jobs["second"]) == expected["second"]
         await jobs["kept"].resume()
         result = await jobs["kept"].wait()
