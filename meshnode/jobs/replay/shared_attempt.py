@@ -70,6 +70,7 @@ class SharedAttempt:
         self._deciding = asyncio.Lock()
         self._responses_before: dict[bytes, int] = {}  # by the key of a decision
         self.submissions: Counter[bytes] = Counter()  # of children, by key
+        self._sizes: Counter[bytes] = Counter()  # that searches have asked for, by key
         self.is_open = True
 
     async def allow_sizing(self) -> None:
@@ -109,8 +110,7 @@ class SharedAttempt:
     async def exchange(self, request: ExchangeDecision) -> bytes | None:
         """See `ExchangeDecision`. The responses behind a stored decision count as replayed."""
         if request.is_submission:
-            self.submissions[request.key] += 1
-            request = replace(request, key=b"%b %d" % (request.key, self.submissions[request.key]))
+            request = replace(request, key=_numbered(request.key, self.submissions))
         report, job = self._gateway.report, JobReader.in_store(self._attempt.store, request.run_id)
         is_first, so_far = request.key not in self._responses_before, report.replayed + report.requested
         used = so_far - self._responses_before.setdefault(request.key, so_far)
@@ -135,12 +135,18 @@ class SharedAttempt:
         if await self.exchange(ExchangeDecision(run_id, SIZES_SEARCHES)) is None:
             return None
         value = await left_usd(self._mesh, run_id) if value is None else value
-        stored = await self.exchange(ExchangeDecision(run_id, key, msgspec.json.encode(value), True))
+        stored = await self.exchange(ExchangeDecision(run_id, _numbered(key, self._sizes), msgspec.json.encode(value)))
         return value if stored is None else msgspec.json.decode(stored)
 
     def _note_wait(self, _seconds: float) -> None:
         self._queued += 1
         self._waits.waited_s = 0.0  # the limit on the total is for single tasks
+
+
+def _numbered(key: bytes, counts: Counter[bytes]) -> bytes:
+    """Count a use of a key, and return a key for only this use."""
+    counts[key] += 1
+    return b"%b %d" % (key, counts[key])
 
 
 async def decision_parts(job: JobReader) -> list[Part]:

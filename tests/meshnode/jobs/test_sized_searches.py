@@ -82,6 +82,12 @@ async def test_the_members_of_a_sweep_share_its_budget(lab, host):
     assert [one.status for one in (await sweep.wait(120)).members] == ["done"] * 2
 
 
+async def test_asking_for_a_size_does_not_hide_that_the_job_recorded_no_response(lab, host):
+    script = "from meshnode.jobs.startup._meshnode_redirect import first_size; assert first_size(b'key', None) == 1"
+    result = await (await lab.submit(host[0], script, budget_usd=1)).wait(120)
+    assert (result.exit_code, "no model response was recorded" in result.warning) == (0, True)
+
+
 async def test_a_resumed_search_keeps_its_sample_and_may_spend_the_larger_budget(lab, host):
     job = await lab.submit(host[0], SCRIPT, "Optimize", "4000", "gated", budget_usd=0.005)
     async for text in job.logs(follow=True):
