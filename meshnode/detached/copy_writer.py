@@ -1,7 +1,8 @@
 """The owner's side of replication: writes a run to the local store and to one mirror.
 
 A write returns once every listed copy has it. A mirror that fails is removed from the record first, which a stale owner
-cannot do. A new mirror receives live writes while earlier data is backfilled, and is listed once it has everything.
+cannot do. A new copy receives live writes while earlier data is backfilled, and is listed once it has everything. The
+copy that it replaces stays listed until then.
 
 Without a leader no mirror can be removed, so writes cannot complete. A job's writer then waits instead of failing,
 because a script loses its work when it is stopped. It calls `confirm` before it spends.
@@ -35,6 +36,7 @@ FENCE_S = 3.0  # short, because after a takeover the mirror is usually the dead 
 RETRY_S = 1.0
 QUEUED_RETRY_S = 20.0  # long, because a thousand jobs may wait for a slot
 BACKFILL_PARTS = 64  # per write
+FIRST = -(2**31)  # below every key; some parts have negative numbers
 LEASE_S = 1.0  # how long a write proves that no successor is spending
 MAX_CONFIRMATIONS = 3  # a link on which every write outlasts the lease must not stop the job
 
@@ -43,7 +45,6 @@ MAX_CONFIRMATIONS = 3  # a link on which every write outlasts the lease must not
 class _Mirror:
     copy: Copy
     sequence: int
-    is_listed: bool
     is_synced: bool = False
 
 
@@ -63,7 +64,8 @@ class CopyWriter:
         self._placement = placement
         self._run_id, self._epoch = claimed.run_id, claimed.epoch
         self._own, *others = claimed.copies
-        self._mirror = _Mirror(others[0], 0, is_listed=True) if others else None
+        self._mirror = _Mirror(others[0], 0) if others else None
+        self._incoming: _Mirror | None = None  # a copy that is not listed yet
         self._sequence = 0
         self._writing, self._syncing = asyncio.Lock(), asyncio.Lock()
         self._has_written = asyncio.Event()
@@ -92,11 +94,11 @@ class CopyWriter:
                 self.check()
                 own = asyncio.create_task(self.store.write(self._run_id, fence_of(self._epoch), delta))
                 try:
-                    await self._send(self._mirror, delta, timeout_s)
+                    await self._send_to_others(delta, timeout_s)
                 finally:
                     await own
             else:  # the mirror comes first, so that a stale owner fails before it changes its own store
-                await self._send(self._mirror, delta, timeout_s)
+                await self._send_to_others(delta, timeout_s)
                 await self.store.write(self._run_id, fence_of(self._epoch), delta)
             self._lease_ends_at = self._write_began_at + LEASE_S
 
@@ -140,28 +142,29 @@ class CopyWriter:
                         await self._has_written.wait()  # which a job does when it starts
 
     async def sync(self) -> None:
-        """Bring a second copy up to date, if any node can hold one."""
+        """Bring a second copy up to date, on the steadiest node that can hold one."""
         async with self._syncing:
+            if self.is_handed_over:
+                return
             if self._mirror and all(one.node_id != self._mirror.copy.node for one in self._placement.candidates()):
                 await self.write(Delta(), FENCE_S)  # a run that is waiting would not notice the loss
-            if self._mirror is None and not (await self.store.identify()).is_server:
-                await self._recruit(await self._placement.second(self._own))
-            if self._mirror is not None and not self._mirror.is_synced:
-                await self._backfill(self._mirror)
+            await self._sync_mirror()
+            if (mirror := self._mirror) is not None:
+                await self._copy_to(await self._placement.second(self._own, mirror.copy, replacing=mirror.copy))
+            elif not (await self.store.identify()).is_server:
+                await self._copy_to(await self._placement.second(self._own))
 
     async def hand_over(self, successor: Copy) -> None:
-        """Give another node a complete copy, and make it the owner. Raises MeshError, and then remains the owner."""
-        if successor.store != self._own.store:
-            async with self._syncing:
-                if self._mirror is None or self._mirror.copy != successor:
-                    async with self._writing:
-                        await self._drop_mirror()
-                    await self._recruit(successor)
-                if self._mirror is not None and not self._mirror.is_synced:
-                    await self._backfill(self._mirror)
-        await self._mesh.state.propose(ClaimRun(self._run_id, self._epoch, successor))
-        self.is_handed_over = True
-        self.close()
+        """Give another node a complete copy, and make it the owner. The steadier of the present copies stays.
+
+        Raises MeshError, and then remains the owner unless its own copy was replaced.
+        """
+        async with self._syncing:
+            if self._mirror is not None and self._mirror.copy.store == successor.store:
+                await self._sync_mirror()
+            elif successor.store != self._own.store:
+                await self._copy_to(successor, replaces_own=self._is_mirror_steadier())
+            await self._pass_ownership(successor)
 
     async def drop_absent_mirror(self) -> None:
         """Give up a mirror whose node is gone, without waiting for a write to it to time out."""
@@ -172,16 +175,13 @@ class CopyWriter:
         """Copy an inactive run to other nodes. Once two of them have it, this node's copy is no longer listed."""
         if self._mirror is not None and self._placement.is_leaving(self._mirror.copy.node):
             await self._drop_mirror()
-        if self._mirror is None:
-            await self.sync()
-        if (kept := self._mirror) is None or (third := await self._placement.second(kept.copy, self._own)) is None:
-            return
-        self.is_handed_over = True  # writes no longer reach `kept`, so none may follow
-        await self._recruit(third)
-        if self._mirror is not None:
-            await self._backfill(self._mirror, beside=kept.copy)
-        self.close()
-        await self._mesh.state.propose(ClaimRun(self._run_id, self._epoch, kept.copy))
+        await self.sync()
+        await self._move_own(replacing=None)
+
+    async def move_to_steadier_hosts(self) -> None:
+        """Replace each copy of an inactive run for which a steadier node has room."""
+        await self.sync()
+        await self._move_own(replacing=self._own)
 
     def check(self) -> None:
         """Raise StorageError if this writer has failed or was closed."""
@@ -192,36 +192,77 @@ class CopyWriter:
         """Reject further writes."""
         self._failure = self._failure or f"this node no longer owns run {self._run_id}"
 
-    async def _recruit(self, copy: Copy | None) -> None:
-        if copy is not None:
+    def _is_mirror_steadier(self) -> bool:
+        rank_of = self._placement.rank_of
+        return self._mirror is not None and rank_of(self._mirror.copy) < rank_of(self._own)
+
+    async def _move_own(self, replacing: Copy | None) -> None:
+        if (kept := self._mirror) is not None:
+            third = await self._placement.second(kept.copy, self._own, replacing=replacing)
+            await self._copy_to(third, replaces_own=True)
+            if self.is_handed_over:
+                await self._pass_ownership(kept.copy)
+
+    async def _pass_ownership(self, successor: Copy) -> None:
+        await self._mesh.state.propose(ClaimRun(self._run_id, self._epoch, successor))
+        self.is_handed_over = True
+        self.close()
+
+    async def _sync_mirror(self) -> None:
+        """Rewrite the listed mirror, which may differ in writes that were in flight at a takeover."""
+        if (mirror := self._mirror) is not None and not mirror.is_synced:
+            await self._backfill(mirror, "parts")
+            reused = await self.store.reused_rows(self._run_id)  # it has had those since before it was listed
+            await self._backfill(mirror, "rows", reused - 1 if reused else FIRST)
+            await self._backfill(mirror, "history")
+            mirror.is_synced = True
+
+    async def _copy_to(self, copy: Copy | None, *, replaces_own: bool = False) -> None:
+        """Make a new copy, and list it in place of the mirror. Nothing changes if its node fails.
+
+        replaces_own: list it beside the mirror instead, if there still is one, and close this writer.
+        """
+        if copy is None:
+            return
+        try:
             async with self._writing:
                 history = await self.store.read(self._run_id, "history")
                 self._sequence += 1
-                self._mirror = _Mirror(copy, self._sequence, is_listed=False)
-                await self._send(self._mirror, replace(history, creates=True))
+                incoming = self._incoming = _Mirror(copy, self._sequence, is_synced=True)
+                await self._send(incoming, replace(history, creates=True))
+            await self._backfill(incoming, "parts")
+            await self._backfill(incoming, "rows")
+            async with self._writing:
+                if self._incoming is not incoming:
+                    return
+                if replaces_own and self._mirror is not None:
+                    await self._commit((self._mirror.copy, copy))
+                    self.is_handed_over = True
+                    self.close()
+                else:
+                    self._mirror, self._incoming = incoming, None
+                    await self._commit((self._own, copy))
+        finally:
+            self._incoming = None
 
-    async def _backfill(self, mirror: _Mirror, beside: Copy | None = None) -> None:
-        """Copy the whole run to a mirror. Even a listed one may differ in writes that were in flight at a takeover."""
-        sections: tuple[Section, ...] = ("parts", "rows", "history")
-        for section in sections if mirror.is_listed else sections[:-1]:  # a new mirror began with the history
-            after: int | None = -(2**31)  # some parts have negative numbers
-            if section == "rows" and mirror.is_listed:  # it has had the reused rows since before it was listed
-                after = reused - 1 if (reused := await self.store.reused_rows(self._run_id)) else after
-            while after is not None and self._mirror is mirror:
-                async with self._writing:
-                    page = await self.store.read(self._run_id, section, after, BACKFILL_PARTS)
-                    if page.last is not None or section == "history":
-                        await self._send(mirror, page)
-                after = page.last
-        async with self._writing:
-            if self._mirror is mirror and not mirror.is_listed:
-                mirror.is_listed = True
-                await self._commit((beside or self._own, mirror.copy))
-            mirror.is_synced = True
+    async def _backfill(self, mirror: _Mirror, section: Section, after: int | None = FIRST) -> None:
+        while after is not None and self._is_in_use(mirror):
+            async with self._writing:
+                page = await self.store.read(self._run_id, section, after, BACKFILL_PARTS)
+                if page.last is not None or section == "history":
+                    await self._send(mirror, page)
+            after = page.last
+
+    def _is_in_use(self, mirror: _Mirror) -> bool:
+        return mirror is self._mirror or mirror is self._incoming
+
+    async def _send_to_others(self, delta: Delta, timeout_s: float) -> None:
+        await self._send(self._mirror, delta, timeout_s)
+        await self._send(self._incoming, delta, timeout_s)
 
     async def _send(self, mirror: _Mirror | None, delta: Delta, timeout_s: float = WRITE_S) -> None:
         self.check()
-        if mirror is None or mirror is not self._mirror:
+        if mirror is None or not self._is_in_use(mirror):
             return
         message = WriteCopy(self._run_id, mirror.copy.store, fence_of(self._epoch, mirror.sequence), delta)
         try:
@@ -229,11 +270,14 @@ class CopyWriter:
         except MeshError as error:
             log.info("lost a copy of a detached run", run=self._run_id, error=str(error))
             self._placement.avoid(mirror.copy.node)
-            await self._drop_mirror()
+            if mirror is self._mirror:
+                await self._drop_mirror()
+            elif mirror is self._incoming:
+                self._incoming = None
 
     async def _drop_mirror(self) -> None:
         mirror, self._mirror = self._mirror, None
-        if mirror is not None and mirror.is_listed:
+        if mirror is not None:
             await self._commit((self._own,))
 
     async def _commit(self, copies: tuple[Copy, ...]) -> None:

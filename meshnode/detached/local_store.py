@@ -56,6 +56,11 @@ class LocalStore:
         assert self.info is not None
         return self.info
 
+    async def renew_identity(self) -> None:
+        """Give the store a new id, unless another node that shares it has just done so."""
+        old = (await self.identify()).id
+        self.info = await self.call(lambda store: store.prepare(outdated_id=old))
+
     async def describe(self) -> StoreInfo:
         """Return the store's identity, and whether it takes new copies."""
         has_room = await self.call(lambda store: store.has_room())

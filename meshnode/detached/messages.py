@@ -17,6 +17,13 @@ class IdentifyStore(Request[StoreInfo], array_like=True, frozen=True):
     reply: ClassVar[Any] = StoreInfo
 
 
+class ListMissingCopies(Request[list[str]], array_like=True, frozen=True):
+    """Requests the runs whose records list a node's store, but which that store lacks."""
+
+    command: ClassVar[str] = "mesh.detached.missing"
+    reply: ClassVar[Any] = list[str]
+
+
 class WriteCopy(Request[bool], array_like=True, frozen=True):
     """A fenced write, durable once acknowledged. It fails if the node no longer uses the store `store`."""
 

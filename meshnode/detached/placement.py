@@ -6,7 +6,6 @@ import asyncio
 import copy
 import math
 from collections.abc import Callable, Collection, Mapping
-from contextlib import suppress
 
 from consensus.machines.formats import SINCE
 from consensus.machines.runs import Copy, CreateRun, RunRecord
@@ -14,13 +13,14 @@ from meshnode.detached.messages import IdentifyStore
 from meshnode.errors import MeshError
 from meshnode.evaluation.request_rows import KIND as JOB
 from meshnode.mesh import Member, Mesh
-from meshnode.state.replication.steadiness import STEADY, rank
+from meshnode.state.replication.steadiness import NEVER, STEADY, rank
 from meshnode.storage.copies import StoreInfo
 
 FORMAT = SINCE[CreateRun]
 IDENTIFY_S = 10.0  # the first request loads the database library
 COOLDOWN_S = 10.0
 RECENT_S = 1.0  # for how long a store's report of its room is used
+IDENTITY_S = 30.0  # and that of its id, which changes if the store turns out to be a clone
 
 
 class Placement:
@@ -37,7 +37,8 @@ class Placement:
     def for_code(self, tags: Mapping[str, str]) -> Placement:
         """Return the placement of a run that brings its own code, which needs a host with these tags.
 
-        It prefers the hosts that can execute the run, and omits older releases, which would claim it and fail.
+        Among equally steady hosts, it prefers those that can execute the run. It omits older releases, which would
+        claim it and fail.
         """
         narrowed = copy.copy(self)  # shares the caches
         narrowed._code_tags = tags
@@ -66,9 +67,9 @@ class Placement:
         return sorted(
             (one for one in members if one.state == "alive" and one.role == "node" and one.format >= FORMAT),
             key=lambda one: (
-                tags is not None and not can_run_code(one, tags),
-                tags is not None and not one.protocol_level,  # it would ignore the submitter's environment
+                tags is not None and not beside and not one.protocol_level,  # it would ignore the job's environment
                 rank(one) or STEADY,
+                tags is not None and not can_run_code(one, tags),
                 _host(one) in hosts,
                 one.node_id not in self._preferred,
                 one.node_id not in voters,
@@ -85,39 +86,30 @@ class Placement:
             known = self._stores[member.node_id] = member.incarnation, info, now
         return known[1]
 
-    async def identify_all(self, max_age_s: float = math.inf) -> list[StoreInfo]:
-        """Return the stores of the candidates that respond."""
-
-        async def identify(member: Member) -> StoreInfo | None:
-            with suppress(MeshError):
-                return None if member.retiring else await self.store_of(member, max_age_s)
-            return None
-
-        return list(filter(None, await asyncio.gather(*map(identify, self.candidates()))))
-
-    def live_stores(self) -> dict[str, StoreInfo]:
-        """Return the candidates' stores by id, as far as they have been identified."""
-        return {known[1].id: known[1] for one in self.candidates() if (known := self._stores.get(one.node_id))}
-
-    def count_live(self, copies: Collection[Copy]) -> int:
-        """Return how many of a run's copies are reachable. A database server counts as two."""
-        stores, unknown = self.live_stores(), {one.node_id for one in self.candidates()} - self._stores.keys()
-        counts = (1 + stores[one.store].is_server if one.store in stores else one.node in unknown for one in copies)
-        return min(2, sum(counts))
+    def rank_of(self, copy: Copy) -> int:
+        """Return the `steadiness` of a copy's node; lower is steadier."""
+        return next((rank(one) or STEADY for one in self._mesh.members() if one.node_id == copy.node), NEVER)
 
     def is_leaving(self, node: str) -> bool:
         """Return whether a node has reported that it is handing over its copies."""
         return node in self._stores and self._stores[node][1].is_leaving
 
-    async def second(self, *taken: Copy) -> Copy | None:
-        """Return the best location for one more copy, or None if no node has another working store with room."""
+    async def second(self, *taken: Copy, replacing: Copy | None = None) -> Copy | None:
+        """Return the best location for one more copy, or None if no node has another working store with room.
+
+        replacing: one of the taken copies; only a steadier node qualifies.
+        """
+        if (limit := math.inf if replacing is None else self.rank_of(replacing)) == STEADY:
+            return None
         now = asyncio.get_running_loop().time()
         for node in [node for node, at in self._failed_at.items() if now - at >= COOLDOWN_S]:
             del self._failed_at[node]
         for member in self.candidates(taken):
+            if (rank(member) or STEADY) >= limit:
+                break
             if all(member.node_id != one.node for one in taken) and member.node_id not in self._failed_at:
                 try:
-                    store = (await self.store_of(member)).id
+                    store = (await self.store_of(member, IDENTITY_S)).id
                     if all(store != one.store for one in taken) and (await self.store_of(member, RECENT_S)).accepts:
                         return Copy(store, member.node_id)
                 except MeshError:

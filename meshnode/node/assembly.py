@@ -34,6 +34,7 @@ from meshnode.node.events import NodeEvents
 from meshnode.node.http_setup import NodeHttp
 from meshnode.node.job_site import job_site
 from meshnode.node.listeners import Profile
+from meshnode.node.succession import Succession
 from meshnode.node.task_service import TaskService
 from meshnode.optimization.demos import Demos
 from meshnode.optimization.demos.select import RunScope
@@ -108,6 +109,7 @@ class Assembly:
             work=work,
             demos=demos,
             detached=detached,
+            succession=Succession(self.mesh, core.replication, detached.redundancy.census),
             jobs=self._jobs(detached, models, core),
             lm_cache=lm_cache,
             models=models,

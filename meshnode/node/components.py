@@ -14,6 +14,7 @@ from meshnode.models.service import Models
 from meshnode.node.controllers.service import Controllers
 from meshnode.node.core_components import CoreComponents, Feature
 from meshnode.node.job_site import evict_caches_under_pressure
+from meshnode.node.succession import Succession
 from meshnode.node.task_service import TaskService
 from meshnode.optimization.demos import Demos
 from meshnode.server.exposure import exposures
@@ -34,6 +35,7 @@ class NodeComponents(CoreComponents, frozen=True, kw_only=True):
     work: TaskService
     demos: Demos
     detached: DetachedRuns
+    succession: Succession
     jobs: Jobs
     lm_cache: LmCache | None  # None: this node holds no cache shard
     models: Models
@@ -123,6 +125,8 @@ class _Runs(_NodeFeature):
             parts.supervisor.start("secrets of jobs", parts.jobs.maintain)
             parts.supervisor.start("detached runs", parts.detached.ownership.watch_records)
             parts.supervisor.start("copies of runs", parts.detached.redundancy.maintain)
+            parts.supervisor.start("census of copies", parts.detached.redundancy.census.maintain)
+            parts.supervisor.start("readiness", parts.succession.run)
             parts.supervisor.start("follow-up of runs", parts.detached.follow_up.run)
             if (root := parts.config.accept_apps) is not None:
                 parts.supervisor.start("caches of jobs", partial(evict_caches_under_pressure, root))
@@ -132,7 +136,10 @@ class _Runs(_NodeFeature):
             await self._parts.detached.redundancy.hand_over(force=force)
 
     def health(self) -> dict[str, Any]:
-        return {"copies": self._parts.detached.redundancy.health()} if self._parts.config.role == "node" else {}
+        if self._parts.config.role != "node":
+            return {}
+        waiting = self._parts.succession.problem()
+        return {"copies": self._parts.detached.redundancy.health() | ({"not_ready": waiting} if waiting else {})}
 
     def withdraw(self) -> None:
         self._parts.detached.ownership.drain()

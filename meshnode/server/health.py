@@ -29,9 +29,11 @@ def why_not_ready(node: ServedNode) -> str | None:
     for state in (node.mesh.state, node.variables.state):
         if not state.freshness.is_known:
             return hide_in_text(str(state.freshness.problem))
-    if reason := (node.health().get("workers") or {}).get("trouble"):
+    health = node.health()
+    if reason := (health.get("workers") or {}).get("trouble"):
         return f"no worker is running; the last one {hide_in_text(reason)}"
-    return None
+    waiting: str | None = (health.get("copies") or {}).get("not_ready")
+    return waiting
 
 
 def state_health(status: Mapping[str, Any]) -> dict[str, dict[str, Any]]:

@@ -49,8 +49,8 @@ class SqlCopies(sql.SqlRuns):
 
     _has_enabled_chunks = False
 
-    def prepare(self) -> StoreInfo:
-        """Create the extra tables if needed, and return the store's identity."""
+    def prepare(self, outdated_id: str | None = None) -> StoreInfo:
+        """Create the extra tables if needed, and return the store's identity. outdated_id: one to replace."""
 
         def prepare(connection: Connection) -> StoreInfo:
             is_server = connection.dialect.name == "postgresql"
@@ -58,6 +58,8 @@ class SqlCopies(sql.SqlRuns):
                 connection.execute(sa.select(sa.func.pg_advisory_xact_lock(sql._LOCK)))
             for table in (_identity, sql._fences, sql._parts, shared_rows.TABLE):
                 connection.execute(sa.schema.CreateTable(table, if_not_exists=True))
+            if outdated_id is not None:
+                connection.execute(_identity.delete().where(_identity.c.id == outdated_id))
             store_id = connection.execute(sa.select(_identity.c.id)).scalar()
             if store_id is None:
                 store_id = secrets.token_hex(16)

@@ -71,6 +71,77 @@ async def test_a_forced_leave_is_reported_by_those_that_stay(lab, monkeypatch):
     assert b.health()["copies"]["status"] == "degraded"
 
 
+def copies(lab, run):
+    names = {one.node_id: one.name for node in lab.nodes.running.values() for one in node.members()}
+    return sorted(names.get(copy.node, "") for copy in lab.record(run).copies)
+
+
+async def test_a_finished_run_moves_from_workers_to_servers_that_join(lab, monkeypatch):
+    monkeypatch.setattr("meshnode.detached.redundancy.SETTLE_S", 0.2)
+    a = await lab.start("a")
+    await a.detached.store.call(lambda store: monkeypatch.setattr(store, "has_room", lambda: False))
+    await lab.start("w1", "w2", voter="never")
+    await until(lambda: len(a.members()) == 3)
+    run = await finished(a)
+    assert copies(lab, run) == ["w1", "w2"]
+    await until(lambda: a.health()["copies"].get("no_steady_copy") == 1)
+    assert a.health()["copies"]["status"] == "degraded"
+    await start(lab, "b")
+    await until(lambda: "b" in copies(lab, run))
+    await start(lab, "c")
+    await until(lambda: copies(lab, run) == ["b", "c"] and lab.is_empty("w1", "w2"))
+    await until(lambda: a.health()["copies"]["status"] == "ok")
+    assert (await run.wait()).score == 100
+
+
+def snapshot(lab, name, target):
+    with closing(sqlite3.connect(lab.folder / f"{name}.db")) as source, closing(sqlite3.connect(target)) as copy:
+        source.backup(copy)
+    return target
+
+
+@pytest.mark.parametrize("loss", ["older", "new", "broken"])
+async def test_a_copy_counts_only_while_its_host_confirms_it(lab, monkeypatch, loss):
+    monkeypatch.setattr("meshnode.detached.redundancy.STALL_S", 0.2)
+    monkeypatch.setattr("meshnode.detached.placement.COOLDOWN_S", 0.2)
+    monkeypatch.setattr("meshnode.detached.census.RETRY_S", 0.2)
+    a, settings = await lab.start("a"), {"data_dir": lab.folder / "b", "voter": "never"}
+    await lab.start("b", **settings)
+    await until(lambda: len(a.members()) == 2)
+    await finished(a)
+    older = snapshot(lab, "b", lab.folder / "older")
+    run = await finished(a)
+    await until(lambda: not a.detached.ownership.progress and a.detached.redundancy.census.is_complete())
+    with monkeypatch.context() as patch:
+        patch.setattr(a.detached.ownership, "amend", lambda *_: asyncio.sleep(0, False))  # no repair yet
+        await lab.nodes.crash("b")
+        for file in lab.folder.glob("b.db*"):
+            file.unlink()
+        if loss != "new":
+            (lab.folder / "b.db").write_bytes(older.read_bytes() if loss == "older" else b"x" * 9999)
+        await lab.start("b", **settings)
+        await until(lambda: all(one.state == "alive" for one in a.members()))
+        await until(lambda: a.detached.redundancy.census.is_complete())
+        await until(lambda: a.health()["copies"]["one_copy"] == (1 if loss == "older" else 2))
+        await until(lambda: a.health()["copies"]["status"] == "degraded")
+        with pytest.raises(Unreachable, match="only reachable copy"):
+            await a.leave()
+    if loss != "broken":
+        await until(lambda: lab.count("b", "runs") == 2 and a.health()["copies"]["status"] == "ok")
+        await until(lambda: copies(lab, run) == ["a", "b"])
+
+
+async def test_a_host_that_was_cloned_from_another_gets_its_own_copies(lab, monkeypatch):
+    monkeypatch.setattr("meshnode.detached.placement.IDENTITY_S", 0.2)
+    a = await lab.start("a")
+    await a.detached.store.identify()
+    snapshot(lab, "a", lab.folder / "b.db")
+    await start(lab, "b")
+    run = await finished(a)
+    await until(lambda: copies(lab, run) == ["a", "b"])
+    assert lab.count("b") == 1
+
+
 async def test_known_chunks_are_not_sent_and_damaged_ones_come_from_the_other_copy(lab, monkeypatch):
     a, _ = await start(lab, "a", "b")
     await finished(a)

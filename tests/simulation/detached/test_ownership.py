@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from consensus.machines import runs
 from meshnode.detached.copy_writer import CopyWriter
-from tests.simulation.detached.world import Disk, World, simulate
+from tests.simulation.detached.world import Disk, Node, World, simulate
 from tests.simulation.replication.loop import run
 
 SEEDS = int(os.environ.get("SEEDS", "10"))
@@ -85,3 +85,24 @@ def test_a_job_keeps_its_attempt_while_the_only_voter_is_down(seed: int) -> None
 
     world = World(seed, "job")
     run(world.loop, scenario())
+
+
+def test_a_job_that_moves_between_workers_keeps_its_copy_on_the_server() -> None:
+    async def execute(node, _record, writer, _progress):
+        if node.name == "a":
+            await writer.hand_over(runs.Copy("c", "c"))
+
+    async def scenario() -> None:
+        await world.start()
+        await asyncio.sleep(30)
+        listed = [[copy.node for copy in one.copies] for one in world.log if isinstance(one, runs.SetCopies)]
+        assert (listed, world.record.status, world.record.owner) == ([["b", "c"]], "done", "c")
+
+    world = World(0, "job")
+    world.disks = {name: Disk(name) for name in "abc"}
+    world.members = {
+        key: replace(member, voter="auto" if member.name == "b" else "never") for key, member in world.members.items()
+    }
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Node, "execute", execute)
+        run(world.loop, scenario())

@@ -61,7 +61,8 @@ class Node:
         self.is_leaving, placement = False, Placement(self)
         self.ownership = RunOwnership(self, self, placement, self.execute)
         self.redundancy = Redundancy(self, self, placement, self.ownership, str)
-        self.tasks = [world.spawn(self.ownership.watch_records()), world.spawn(self.redundancy.maintain())]
+        loops = self.ownership.watch_records, self.redundancy.maintain, self.redundancy.census.maintain
+        self.tasks = [world.spawn(loop()) for loop in loops]
 
     def crash(self) -> None:
         self.is_dead = True
@@ -221,9 +222,17 @@ class World:
         self.disks = {name: Disk(name) for name in names}
         for name in rng.choice(("", "", "c", names)):  # nodes on one host, or with a database server
             self.disks[name] = self.disks["a"]
+        kinds = random.Random(f"workers {seed}")
+        self.workers = set(kinds.sample(names, kinds.choice((0, 0, 1, 2, len(names) - 1))))
         self.members = {
             (name, state): Member(
-                name=name, node_id=name, state=state, address=f"{name}:1", format=NEWEST, accepts_apps=True
+                name=name,
+                node_id=name,
+                state=state,
+                address=f"{name}:1",
+                format=NEWEST,
+                accepts_apps=True,
+                voter="never" if name in self.workers else "auto",
             )
             for name in names
             for state in ("alive", "dead")
@@ -344,15 +353,17 @@ class World:
 
         self.is_calm = False
         left = await asyncio.gather(*(leave(self.nodes[copy.node]) for copy in self.record.copies))
-        assert any(self.record.has_copy_in(disk.id) for name, disk in self.disks.items() if name not in left)
         assert not self.violations, self.violations[0]
+        staying = [disk for name, disk in self.disks.items() if name not in left]
+        assert any(self.record.has_copy_in(disk.id) for disk in staying), "the remaining mesh lacks acknowledged data"
 
     def is_settled(self) -> bool:
-        """Whether the run is done, with identical complete copies and no others."""
+        """Whether the run is done, with identical complete copies, one of them on a server, and no others."""
         stores = {disk.id: disk for disk in self.disks.values()}
         held = [disk for disk in stores.values() if disk.fence is not None]
         return (
             self.record.status == "done"
+            and any(self.record.has_copy_in(disk.id) for name, disk in self.disks.items() if name not in self.workers)
             and len(held) == len(self.record.copies) == min(2, len(stores))
             and all(len(disk.rows) == ROWS and disk.rows == held[0].rows for disk in held)
         )

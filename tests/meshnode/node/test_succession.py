@@ -1,0 +1,90 @@
+"""A server is ready, or removed, only once the next one may go."""
+
+import asyncio
+import shutil
+
+import pytest
+
+from meshnode.errors import Unreachable
+from meshnode.server.health import why_not_ready
+from tests.meshnode.detached.test_redundancy import copies, finished
+from tests.meshnode.detached.test_runs import lab as lab
+from tests.meshnode.nodes import sees_voters
+from tests.support.waiting import until
+
+pytestmark = pytest.mark.slow
+
+
+async def start(lab, *names):
+    """Start servers, and wait until each is ready."""
+    for name in names:
+        node = await lab.start(name, data_dir=lab.folder / name)
+        await until(lambda node=node: why_not_ready(node) is None, f"{name} is ready")
+    return node
+
+
+async def servers(lab):
+    await start(lab, "a", "b", "c")
+    for node in lab.nodes.running.values():
+        await sees_voters(node, 3)
+    return await finished(lab.nodes["a"])
+
+
+async def lose_disk(lab, name):
+    await lab.nodes.crash(name)
+    shutil.rmtree(lab.folder / name)
+    for file in lab.folder.glob(f"{name}.db*"):
+        file.unlink()
+
+
+@pytest.mark.parametrize("suffix", ["", "2"], ids=["same name", "new name"])
+async def test_disks_are_replaced_in_turn_as_soon_as_each_server_is_ready(lab, monkeypatch, suffix):
+    monkeypatch.setattr("meshnode.state.replication.voter_manager.DEAD_AFTER_S", 1.0)
+    monkeypatch.setattr("meshnode.detached.redundancy.LOST_S", 4.0)
+    run = await servers(lab)
+    for name in "abc":
+        await lose_disk(lab, name)
+        node = await start(lab, name + suffix)
+        assert node.node_id in node.status()["voters"]
+        assert node.health()["copies"] == {"status": "ok", "one_copy": 0, "unreachable": 0}
+    assert (await (await node.detached.get(run.id)).wait()).score == 100
+
+
+async def test_all_servers_restart_in_order(lab, monkeypatch):
+    monkeypatch.setattr("meshnode.detached.redundancy.LOST_S", 600.0)
+    monkeypatch.setattr("meshnode.detached.census.STALL_S", 600.0)
+    assert copies(lab, await servers(lab)) == ["a", "b"]
+    await asyncio.gather(*map(lab.nodes.crash, "abc"))
+    await start(lab, "c", "b", "a")
+
+
+async def test_a_run_that_cannot_be_copied_does_not_block_readiness(lab, monkeypatch):
+    monkeypatch.setattr("meshnode.detached.census.STALL_S", 1.0)
+    a = await start(lab, "a")
+    await finished(a)
+    monkeypatch.setattr(a.detached.ownership, "amend", lambda *_: asyncio.sleep(0, False))
+    b = await lab.start("b", data_dir=lab.folder / "b")
+    await until(lambda: "1 runs are being copied" in (why_not_ready(b) or ""))
+    await until(lambda: why_not_ready(b) is None)
+    assert b.health()["copies"]["status"] == "degraded"
+
+
+async def test_a_removal_waits_for_new_copies_and_fails_while_the_disk_is_needed(lab, monkeypatch):
+    monkeypatch.setattr("meshnode.detached.redundancy.LOST_S", 2.0)
+    a = await start(lab, "a")
+    await a.detached.store.call(lambda store: monkeypatch.setattr(store, "has_room", lambda: False))
+    await lab.start("b", "c", voter="never")
+    await until(lambda: len(a.members()) == 3)
+    run, ids = await finished(a), {one.name: one.node_id for one in a.members()}
+
+    async def remove(name):
+        await lab.nodes.crash(name)
+        await until(lambda: any(one.name == name and one.state == "dead" for one in a.members()))
+        await a.detached.redundancy.census.wait_until_replaced(ids[name])
+
+    ids["d"] = (await lab.start("d", voter="never")).node_id
+    await remove("b")
+    assert copies(lab, run) == ["c", "d"]
+    await remove("c")
+    with pytest.raises(Unreachable, match=rf"no other host has 1 of its runs, such as {run.id}; keep its disk"):
+        await remove("d")
