@@ -12,7 +12,7 @@ import click
 from meshnode.cli.common.options import json_option
 from meshnode.cli.common.output import print_json, print_status
 from meshnode.cli.connection.flags import mesh_options
-from meshnode.cli.connection.http_client import post
+from meshnode.cli.connection.http_client import UPLOAD_S, post
 from meshnode.cli.connection.mesh_connection import MeshConnection
 from meshnode.core.host.setup_advice import start_with, uses_up
 from meshnode.errors import MeshError
@@ -58,12 +58,16 @@ def add(target: str, node: MeshConnection, as_json: bool) -> None:
 @mesh_options
 @json_option
 def remove(target: str, node: MeshConnection, as_json: bool) -> None:
-    """Retire NODE, which is stopped or dead, without waiting for its replacement."""
+    """Retire NODE, which is stopped or dead.
+
+    It loses its vote immediately. The command then waits until its runs have been copied to other hosts, and fails
+    if its disk is still needed.
+    """
     _change("remove", target, node, as_json, lambda after: _describe_removal(target, after))
 
 
 def _change(op: str, target: str, node: MeshConnection, as_json: bool, done: Callable[[Any], str]) -> None:
-    after = post(node, "/raft", {"op": op, "node": target})
+    after = post(node, "/raft?wait", {"op": op, "node": target}, timeout_s=UPLOAD_S)
     print_json(after) if as_json else print_status(done(after))
 
 

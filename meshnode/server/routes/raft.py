@@ -31,26 +31,44 @@ class RaftChangeBody(msgspec.Struct, forbid_unknown_fields=True):
 
 
 async def change_configuration(request: Request) -> Response:
-    """Apply the change and return the resulting Raft configuration."""
+    """Apply the change and return the resulting Raft configuration.
+
+    With `?wait`, a removal also waits until the node's runs have been copied to other hosts.
+    """
     node = node_of(request)
     body = await parse_body(request, RaftChangeBody, MAX_BODY_BYTES)
     status = node.status()
     members = {one.node_id: one for one in node.members()}
     for one in status.get("votes", ()):  # names voters that the member list has forgotten
         members.setdefault(one["node_id"], Member(name=one["name"], node_id=one["node_id"], state="dead", address=""))
-    target = resolve_target(body, members.values(), (*(status["voters"] or ()), *(status["learners"] or ())))
+    replicas = [*(status["voters"] or ()), *(status["learners"] or ())]
+    copies = node.detached.redundancy.census if body.op == "remove" and "wait" in request.query_params else None
+    absent = () if copies is None else _absent(members.values(), copies.holders())
+    target = resolve_target(body, members.values(), replicas, absent)
     leader = status["leader"]
     if leader is None:
         raise NoLeader("no leader is known; retry", retry_after_s=1.0)
-    await node.mesh.request(leader, RaftAdminRequest(body.op, target), timeout_s=10.0)
+    if target in replicas or target not in absent:
+        await node.mesh.request(leader, RaftAdminRequest(body.op, target), timeout_s=10.0)
+    if copies is not None and target in copies.holders():
+        await copies.wait_until_replaced(target)
     status = node.status()
     shown = ("leader", "term", "voters", "learners", "durability")
     return json_response({key: status.get(key) for key in shown} | {"node": target})
 
 
-def resolve_target(change: RaftChangeBody, members: Iterable[Member], raft_ids: Collection[str]) -> str:
+def _absent(members: Iterable[Member], holders: Collection[str]) -> Collection[str]:
+    """Return the id of one stopped node for each name, preferring one that still holds runs."""
+    stopped = (one for one in members if one.role == "node" and one.state in ("dead", "left"))
+    return {one.name: one.node_id for one in sorted(stopped, key=lambda one: one.node_id in holders)}.values()
+
+
+def resolve_target(
+    change: RaftChangeBody, members: Iterable[Member], raft_ids: Collection[str], absent: Collection[str] = ()
+) -> str:
     """Resolve a change's target to a node id, given the known voter and learner ids.
 
+    absent: stopped nodes that can be removed although they are neither.
     If names collide, removal prefers the dead node and other operations the live one. Raises InvalidInput.
     """
     known = list(members)
@@ -61,7 +79,7 @@ def resolve_target(change: RaftChangeBody, members: Iterable[Member], raft_ids: 
     wanted = [one for one in matches if (one.state == "alive") == (change.op != "remove")]
     ids = [one.node_id for one in wanted or matches] or [change.node]
     if change.op == "remove" and raft_ids:
-        ids = [one for one in ids if one in raft_ids]
+        ids = [one for one in ids if one in raft_ids] or [one for one in ids if one in absent]
         if not ids:
             raise InvalidInput(f"{change.node} is neither a voter nor a learner, so nothing was changed")
     if len(ids) > 1:

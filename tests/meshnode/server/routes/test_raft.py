@@ -24,6 +24,10 @@ def test_unknown_node_is_rejected() -> None:
         resolve_target(RaftChangeBody("remove", "c"), MEMBERS, DECIDING)
 
 
+def test_a_stopped_node_without_a_vote_can_be_removed_for_the_sake_of_its_runs() -> None:
+    assert resolve_target(RaftChangeBody("remove", "c"), MEMBERS, DECIDING, ["id-c"]) == "id-c"
+
+
 def test_duplicate_name_resolves_by_operation() -> None:
     assert resolve_target(RaftChangeBody("remove", "b"), MEMBERS, DECIDING) == "id-old"
     assert resolve_target(RaftChangeBody("add", "b"), MEMBERS, DECIDING) == "id-new"
