@@ -206,8 +206,10 @@ class Jobs:
 
     def _placement_for(self, request: JobRequest) -> tuple[Placement, KeyRing]:
         placement, keys = self._detached.placement.for_code(request.tags), self._site().keys
-        if keys is None or not any(can_run_code(one, request.tags) for one in placement.candidates()):
-            raise Unreachable(f"{no_host(self._mesh, request.tags)}{'' if request.each else ', or add --here'}")
+        has_host = request.wait_for_host or any(can_run_code(one, request.tags) for one in placement.candidates())
+        if keys is None or not has_host:
+            options = " or ".join(["--here"] * (not request.each) + ["--wait-for-host"] * (keys is not None))
+            raise Unreachable(no_host(self._mesh, request.tags) + (options and f", or add {options}"))
         return placement, keys
 
     async def _submit(

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import math
 import shutil
+from collections import Counter
 from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -15,7 +16,7 @@ from typing import Any, ClassVar
 import msgspec
 import structlog
 
-from consensus.machines.runs import Copy, RunRecord
+from consensus.machines.runs import ACTIVE, Copy, RunRecord
 from meshnode.core.fan_out import request_all
 from meshnode.core.host.setup_advice import start_with
 from meshnode.detached.copy_writer import CopyWriter
@@ -24,6 +25,7 @@ from meshnode.detached.placement import Placement, can_run_code
 from meshnode.errors import MeshError, Unreachable
 from meshnode.jobs import process
 from meshnode.jobs.execution import Execution, Site
+from meshnode.jobs.parts import KIND
 from meshnode.jobs.reader import JobReader
 from meshnode.jobs.recovery import recover_files
 from meshnode.jobs.replay.shared_attempt import SharedAttempt, serve_attempts
@@ -95,6 +97,14 @@ class JobLoad(msgspec.Struct, frozen=True):
     is_disk_full: bool = False
 
 
+class JobCounts(msgspec.Struct, frozen=True):
+    """The jobs of the whole mesh that wait for a slot or have one, and the slots of its live hosts."""
+
+    queued: int = 0
+    running: int = 0
+    slots: int = 0
+
+
 class GetJobLoad(Request[JobLoad], array_like=True, frozen=True):
     """Requests a host's load."""
 
@@ -132,6 +142,7 @@ class JobHost:
         self._clock = asyncio.get_running_loop().time
         self._queues: dict[str, _Queue] = {}
         self._executions: dict[str, Execution] = {}
+        self._capacities: dict[tuple[str, int], int] = {}  # by host and the time at which it started
         serve_attempts(mesh, self._attempt)
         mesh.serve(GetJobLoad, lambda _, __: self.load())
         mesh.serve(
@@ -145,6 +156,18 @@ class JobHost:
         with suppress(OSError):  # no job has created the folder yet
             is_full = self._slots.capacity > 0 and shutil.disk_usage(self._folder).free < process.RESERVE_BYTES
         return JobLoad(len(self._slots.taken(self._clock())), self._slots.capacity, is_full)
+
+    async def count(self) -> JobCounts:
+        """Count the mesh's jobs. Their sum comes from the records, so it is right even if a host does not respond."""
+        active = [one for one in self._mesh.state.machine.runs.unfinished() if one.status in ACTIVE]
+        owners = Counter(one.owner for one in active if one.spec.kind == KIND)
+        hosts = {(one.node_id, one.started): one for one in self._placement.candidates() if one.accepts_apps}
+        asked = (one for key, one in hosts.items() if one.node_id in owners or key not in self._capacities)
+        loads = await job_loads(self._mesh, asked)
+        known = self._capacities | {key: loads[key[0]].job_slots for key in hosts if key[0] in loads}
+        self._capacities = {key: slots for key, slots in known.items() if key in hosts}
+        running = sum(min(load.jobs, owners[node]) for node, load in loads.items())
+        return JobCounts(owners.total() - running, running, sum(self._capacities.values()))
 
     @cached_property
     def _folder(self) -> Path:

@@ -58,6 +58,7 @@ class JobOptions(TypedDict, total=False):
     exact_replay: replay no response to a request that had another time, random code or job folder.
     economy: claim the vendors' discounts for flex tiers and cached prompts. economy_for_s: the running time after
     which the job stops waiting for flex, 8 hours by default; it implies `economy`.
+    wait_for_host: queue the job even if no host accepts it now, as when workers start only on demand.
     """
 
     name: str | None
@@ -75,6 +76,7 @@ class JobOptions(TypedDict, total=False):
     exact_replay: bool
     economy: bool
     economy_for_s: float | None
+    wait_for_host: bool
     notify: str | None
     by: str | None
 
@@ -102,6 +104,7 @@ class JobRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     exact_replay: bool = False
     economy: bool = False
     economy_for_s: float | None = None
+    wait_for_host: bool = False
     notify: str | None = None
     by: str | None = None
     each: dict[str, list[str]] = {}

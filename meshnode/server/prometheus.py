@@ -18,6 +18,7 @@ from prometheus_client.registry import Collector
 from consensus.machines.ledger import NANO
 from consensus.machines.runs import ACTIVE, UNFINISHED
 from meshnode.core.tracing import SpanRecorder
+from meshnode.jobs.host import JobCounts
 from meshnode.mesh import MemberState
 from meshnode.models.limits.spend_records import SpendTotal
 from meshnode.models.routing.advertisements import Offer
@@ -27,17 +28,23 @@ from meshnode.server.node_protocol import ServedNode
 from meshnode.state.replication.steadiness import is_intermittent
 
 
-def exporter(node: ServedNode) -> Callable[[], bytes]:
-    """A function that renders the node's metrics in the text format."""
-    registry = CollectorRegistry()
-    registry.register(_NodeCollector(node))
+def exporter(node: ServedNode) -> Callable[..., bytes]:
+    """A function that renders the node's metrics in the text format, with the mesh's jobs if it is given them."""
+    registry, collector = CollectorRegistry(), _NodeCollector(node)
+    registry.register(collector)
     ProcessCollector(registry=registry)
-    return lambda: generate_latest(registry)
+
+    def export(jobs: JobCounts | None = None) -> bytes:
+        collector.jobs = jobs
+        return generate_latest(registry)
+
+    return export
 
 
 class _NodeCollector(Collector):
     def __init__(self, node: ServedNode) -> None:
         self._node = node
+        self.jobs: JobCounts | None = None
 
     def describe(self) -> Iterable[Metric]:
         """Return nothing, so that registration does not read a node that has not started."""
@@ -61,6 +68,7 @@ class _NodeCollector(Collector):
         yield from _channels(status.get("channels") or {})
         yield from _evaluations(status.get("evaluated") or {})
         yield from _detached_runs(self._node)
+        yield from _jobs(self.jobs) if self.jobs else ()
         yield from _errors(status.get("errors") or {})
         yield from _spans(self._node.spans)
 
@@ -274,9 +282,9 @@ def _detached_runs(node: ServedNode) -> Iterator[Metric]:
         value=sum(one.status in ACTIVE and (one.owner not in alive or bool(one.reason)) for one in records),
     )
     copies = node.detached.redundancy.health()
-    for name, which in (("one_copy", "only one"), ("unreachable", "no")):
+    for name, which in (("one_copy", "only one"), ("unreachable", "no"), ("no_steady_copy", "no steady,")):
         yield GaugeMetricFamily(
-            f"meshnode_detached_runs_{name}", f"Detached runs with {which} reachable copy.", value=copies[name]
+            f"meshnode_detached_runs_{name}", f"Detached runs with {which} reachable copy.", value=copies.get(name, 0)
         )
     waits = [one.waiting_since for one in node.detached.ownership.progress.values() if one.waiting_since is not None]
     yield GaugeMetricFamily(
@@ -284,6 +292,12 @@ def _detached_runs(node: ServedNode) -> Iterator[Metric]:
         "The longest current wait, without a finished row, of a detached run that this node coordinates.",
         value=max(0.0, time.time() - min(waits)) if waits else 0.0,
     )
+
+
+def _jobs(jobs: JobCounts) -> Iterator[Metric]:
+    yield GaugeMetricFamily("meshnode_jobs_queued", "The mesh's jobs that wait for a slot.", value=jobs.queued)
+    yield GaugeMetricFamily("meshnode_jobs_running", "The mesh's jobs that have a slot.", value=jobs.running)
+    yield GaugeMetricFamily("meshnode_job_slots", "The job slots of the mesh's live hosts.", value=jobs.slots)
 
 
 def _errors(errors: Mapping[str, int]) -> Iterator[Metric]:

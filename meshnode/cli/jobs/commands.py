@@ -41,6 +41,7 @@ if TYPE_CHECKING:
 @budget_option(description="Pause the job or sweep when its model requests have cost this much.")
 @price_option
 @click.option("--tag", "tags", metavar="K=V", multiple=True, help="Only run on a host with this tag; repeat for more.")
+@click.option("--wait-for-host", is_flag=True, help="Queue the job even if no host accepts it now.")
 @click.option(
     "--secret", "secrets", metavar="NAME", multiple=True, help="Pass this variable, exported or in .env, encrypted."
 )

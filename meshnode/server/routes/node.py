@@ -85,7 +85,8 @@ async def get_metrics(request: Request) -> Response:
     state = request.app.state
     if not hasattr(state, "export_metrics"):
         state.export_metrics = exporter(node_of(request))
-    return Response(state.export_metrics(), media_type="text/plain; version=0.0.4; charset=utf-8")
+    jobs = await node_of(request).jobs.host.count()
+    return Response(state.export_metrics(jobs), media_type="text/plain; version=0.0.4; charset=utf-8")
 
 
 async def call_handler(request: Request) -> Response:

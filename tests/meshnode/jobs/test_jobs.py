@@ -14,6 +14,8 @@ from meshnode.cluster.security.keyfile import KeyFile, make_key, save_keys
 from meshnode.detached import ownership
 from meshnode.errors import InvalidInput, MeshError, Unreachable
 from meshnode.jobs import job_secrets, parts
+from meshnode.jobs.host import JobCounts
+from meshnode.server.prometheus import exporter
 from meshnode.shipping import project_cache
 from tests.meshnode.nodes import sees_voters
 from tests.support.waiting import until
@@ -182,6 +184,22 @@ async def test_jobs_queue_for_a_slot_and_move_to_a_host_with_room(lab):
     assert [one.path for one in (await first.stored.result()).files] == ["draw.txt"]
     lab.gate.touch()
     assert [(await job.wait()).host for job in (second, third)] == ["b", "a"]
+
+
+async def test_a_job_waits_for_its_first_host_and_keeps_a_copy_on_the_server(lab):
+    server = await lab.start("server", accepts=False)
+    with pytest.raises(Unreachable, match="or add --here or --wait-for-host"):
+        await lab.submit(server)
+    jobs = [await lab.submit(server, wait_for_host=True) for _ in range(2)]
+    await reason_of(jobs[1], "no host accepts jobs")
+    assert await server.jobs.host.count() == JobCounts(queued=2, running=0, slots=0)
+    await lab.start("w1", voter="never", job_slots=1)
+    await started(jobs[0])
+    assert await server.jobs.host.count() == JobCounts(queued=1, running=1, slots=1)
+    assert b"\nmeshnode_jobs_queued 1.0" in exporter(server)(await server.jobs.host.count())
+    lab.gate.touch()
+    assert [(await job.wait()).host for job in jobs] == ["w1", "w1"]
+    assert all("server" in one.copies for one in await server.detached.list())
 
 
 async def test_a_job_that_cannot_run_is_rejected_and_leaves_nothing(lab):

@@ -13,7 +13,7 @@ from meshnode.core.live.service import LiveValues, NodeWatch
 from meshnode.core.tracing import SpanRecorder
 from meshnode.errors import ConfigError, UnknownMethod, Unreachable
 from meshnode.gateway.http.server import HttpServer, listen
-from meshnode.jobs.host import JobLoad
+from meshnode.jobs.host import JobCounts, JobLoad
 from meshnode.mesh import Member
 from meshnode.models.limits.spend_records import SpendRecords
 from meshnode.node.controllers.routes import ROUTES as ADVICE_ROUTES
@@ -104,7 +104,7 @@ class StandIn:
     def __init__(self) -> None:
         self.models = NoModels()
         self.ecosystems = NoEcosystems()
-        self.jobs = SimpleNamespace(host=SimpleNamespace(load=JobLoad))
+        self.jobs = SimpleNamespace(host=SimpleNamespace(load=JobLoad, count=lambda: asyncio.sleep(0, JobCounts())))
         redundancy = SimpleNamespace(health=lambda: {"one_copy": 0, "unreachable": 0})
         self.detached = SimpleNamespace(ownership=SimpleNamespace(progress={}), redundancy=redundancy)
         self.serving = True
