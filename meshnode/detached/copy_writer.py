@@ -274,6 +274,8 @@ class CopyWriter:
                 await self._drop_mirror()
             elif mirror is self._incoming:
                 self._incoming = None
+                if self._mirror is not None:  # a later sequence number lets that node delete its partial copy
+                    await self._commit((self._own, self._mirror.copy))
 
     async def _drop_mirror(self) -> None:
         mirror, self._mirror = self._mirror, None

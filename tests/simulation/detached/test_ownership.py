@@ -38,6 +38,10 @@ def test_every_row_counts_once(seed: int) -> None:
     simulate(seed)
 
 
+def test_a_partial_copy_is_deleted_after_a_failed_move() -> None:
+    simulate(69)
+
+
 @pytest.mark.parametrize("mutant", MUTANTS.values(), ids=list(MUTANTS))
 @pytest.mark.sweep
 def test_a_removed_rule_is_noticed(mutant: Any, monkeypatch: pytest.MonkeyPatch) -> None:
