@@ -125,8 +125,10 @@ class Reason(enum.StrEnum):
     BAD_PREDICTION = "bad_prediction"  # the program ran, and its result cannot be serialized
     BAD_STATE = "bad_state"
     BUILD_FAILED = "build_failed"
+    DAMAGED = "damaged"  # stored data is corrupt or lost, so a retry does not help
     FILE_REPLACED = "file_replaced"  # the parts of a job's stored file no longer have its content
     NEEDS_UPGRADE = "needs_upgrade"  # a replica's release does not know the command
+    NO_COPY = "no_copy"  # one run store lacks a run
     NO_LOCAL_NODE = "no_local_node"
     NO_SUCH_MODEL = "no_such_model"
     NOT_REPEATABLE = "not_repeatable"  # the program accepts no probes

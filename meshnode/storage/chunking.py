@@ -8,6 +8,7 @@ from hashlib import sha256
 from pyfastcdc import FastCDC
 
 from meshnode.errors import StorageError
+from meshnode.recovery import Reason
 from meshnode.storage.copies import Section
 
 MIN_BYTES = 4096  # smaller values are stored as they are
@@ -21,7 +22,8 @@ class DamagedValue(StorageError):
     def __init__(self, run_id: str, section: Section, key: int, chunks: Sequence[int]) -> None:
         super().__init__(
             f"{section[:-1]} {key} of run {run_id} is damaged in this store; start the host of its other copy, or "
-            "restore a backup"
+            "restore a backup",
+            reason=Reason.DAMAGED,
         )
         self.run_id, self.section, self.key, self.chunks = run_id, section, key, chunks
 

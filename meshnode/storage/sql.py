@@ -6,6 +6,7 @@ concurrently. Never edit a released migration; add a new one.
 
 from __future__ import annotations
 
+import math
 import sqlite3
 import threading
 import time
@@ -41,7 +42,8 @@ from meshnode.storage.runs import (
     one_per_index,
     page_indexes,
 )
-from meshnode.storage.sql_engines import acquire_engine, first_line, growth_limit, is_lost, release_engine
+from meshnode.storage.sql_engines import acquire_engine, growth_limit, is_lost, release_engine, storage_error
+from meshnode.storage.sql_tables import create_missing
 
 RETRY_S = 30.0  # how long to retry after a lost connection; covers a server restart
 T = TypeVar("T")
@@ -303,7 +305,7 @@ class SqlRuns(Runs):
             with self._lock, self._engine.connect() as connection:
                 return int(connection.exec_driver_sql(query).scalar() or 0)
         except SQLAlchemyError as error:
-            raise StorageError(f"{self._name}: {first_line(error)}") from None
+            raise storage_error(self._name, error) from None
 
     def delete_run(self, run_id: str) -> None:
         """Delete a run and all its data."""
@@ -321,9 +323,13 @@ class SqlRuns(Runs):
 
     def unpack(self) -> None:
         """Store every value whole, so that earlier releases can open the store again. All or nothing."""
-        self._run(
-            lambda connection: sql_chunks.disable(connection, {"parts": _parts.c.data, "rows": _finished.c.outcome})
-        )
+
+        def unpack(connection: Connection) -> None:
+            if (limit := growth_limit(connection)) is not None:
+                limit.update(is_bulk=True)
+            sql_chunks.disable(connection, {"parts": _parts.c.data, "rows": _finished.c.outcome})
+
+        self._run(unpack)
 
     def reclaim(self, *, is_idle: bool) -> bool:
         """Take one step of `shrink`, and return whether more remain; see `SqliteGrowthLimit.reclaim`."""
@@ -338,7 +344,7 @@ class SqlRuns(Runs):
             with self._lock, self._engine.connect() as connection:
                 return None if (file := growth_limit(connection)) is None else work(file)
         except (SQLAlchemyError, sqlite3.Error) as error:
-            raise StorageError(f"{self._name}: {first_line(error)}") from None
+            raise storage_error(self._name, error) from None
 
     def close(self) -> None:
         """Close all connections."""
@@ -404,18 +410,19 @@ class SqlRuns(Runs):
         """
         if (outer := getattr(self._transaction, "connection", None)) is not None:
             return work(outer)
-        until, backoff_s = time.monotonic() + RETRY_S, 0.05
+        until, backoff_s, was_reached = math.inf, 0.05, self._was_reached
         while True:
             try:
                 with self._lock, self._engine.begin() as connection:
-                    self._transaction.connection = connection
+                    self._transaction.connection, was_reached = connection, True
                     return work(connection)
             except IntegrityError:
                 raise
             except SQLAlchemyError as error:
+                until = min(until, time.monotonic() + RETRY_S)  # this process may have been suspended until now
                 # A server that was never reached is more likely misconfigured than down.
-                if not self._was_reached or not is_lost(error) or time.monotonic() + backoff_s > until:
-                    raise StorageError(f"{self._name}: {first_line(error)}") from None
+                if not was_reached or not is_lost(error) or time.monotonic() + backoff_s > until:
+                    raise storage_error(self._name, error) from None
             finally:
                 self._transaction.connection = None
             work = again or work
@@ -426,7 +433,7 @@ class SqlRuns(Runs):
 def _migrate(connection: Connection, migrations: Sequence[Sequence[sa.schema.ExecutableDDLElement]], name: str) -> None:
     if connection.dialect.name == "postgresql":
         connection.execute(sa.select(sa.func.pg_advisory_xact_lock(_LOCK)))
-    connection.execute(sa.schema.CreateTable(_version, if_not_exists=True))
+    create_missing(connection, _version)
     version = connection.execute(sa.select(_version.c.version)).scalar()
     if version is None:
         connection.execute(_version.insert(), {"version": 0})

@@ -1,6 +1,6 @@
 """The content-addressed tables that hold the large parts and rows of detached runs: projects, results and requests.
 
-    meshnode_chunks       id, SHA-256, zstd frame    each distinct chunk once; an empty frame marks a damaged one
+    meshnode_chunks       id, SHA-256, zstd frame    each distinct chunk once; a write of the same bytes repairs it
     meshnode_chunk_uses   run, part, chunk           all rows of a run count as the part `ROWS`
 
 A large value's own column holds a chunk list: `_MAGIC`, its size and CRC-32C, and ids. Lists never leave the store,
@@ -27,6 +27,7 @@ from sqlalchemy.engine import Connection
 from meshnode.storage.chunking import AVERAGE_BYTES, MIN_BYTES, DamagedValue, split
 from meshnode.storage.copies import Section
 from meshnode.storage.sql_engines import GUARD
+from meshnode.storage.sql_tables import create_missing
 
 T = TypeVar("T")
 
@@ -75,7 +76,7 @@ def is_enabled(connection: Connection) -> bool:
 def enable(connection: Connection) -> None:
     """Create the tables, and lock earlier releases out. Values that are stored already stay as they are."""
     if not is_enabled(connection):
-        _tables.create_all(connection)
+        create_missing(connection, _chunks, _uses)
         connection.exec_driver_sql(_ADD_GUARD[connection.dialect.name])
         connection.execute(_ADD_TO_VERSION, {"offset": VERSION_OFFSET})
 
@@ -151,14 +152,12 @@ def load(connection: Connection, digests: Collection[bytes]) -> dict[bytes, byte
 
 
 def repair(connection: Connection, damage: DamagedValue, intact: bytes) -> None:
-    """Replace a value's damaged chunks from another copy of it. The rest are marked, for any later write to replace."""
+    """Replace a value's damaged chunks from another copy of it."""
     listed = {
         one for (one,) in _for_values(connection, "SELECT digest FROM meshnode_chunks WHERE id IN ({})", damage.chunks)
     }
-    damaged = listed - load(connection, listed).keys()
-    _for_values(connection, "UPDATE meshnode_chunks SET data = ? WHERE digest IN ({})", damaged, b"")
     if intact:
-        _store(connection, {digest: data for digest, data in split(intact, damage.section) if digest in damaged})
+        _store(connection, {digest: data for digest, data in split(intact, damage.section) if digest in listed})
 
 
 def release(connection: Connection, run_id: str, *, part: int | None = None, heir: str | None = None) -> None:
@@ -204,7 +203,11 @@ def _ids_in(stored: bytes) -> list[int]:
 
 
 def _store(connection: Connection, chunks: Mapping[bytes, memoryview]) -> dict[bytes, int]:
-    ids = find(connection, chunks)
+    """Return the id of each chunk, after writing those that are missing or damaged."""
+    query = "SELECT digest, id, data FROM meshnode_chunks WHERE digest IN ({})"
+    query += _lock(connection, "KEY SHARE")
+    frames = [((digest, one), frame) for digest, one, frame in _for_values(connection, query, chunks)]
+    ids = {digest: one for (digest, one), data in _decompressed(frames) if data == bytes(chunks[digest])}
     if new := chunks.keys() - ids.keys():
         compress = zstandard.ZstdCompressor().compress
         insert = "INSERT INTO meshnode_chunks (digest, data) VALUES {} "
@@ -224,7 +227,7 @@ def _decompressed(frames: Sequence[tuple[T, bytes]]) -> Iterator[tuple[T, bytes]
             try:
                 if zstandard.frame_content_size(frame) <= _MAX_CHUNK_BYTES:
                     yield key, decompress(frame)
-            except zstandard.ZstdError:
+            except (zstandard.ZstdError, TypeError):  # in SQLite, damage can also change a value's type
                 continue
 
 

@@ -16,10 +16,13 @@ import sqlalchemy as sa
 from sqlalchemy.engine import Connection
 
 from meshnode.errors import StorageError
+from meshnode.recovery import Reason
 from meshnode.storage import shared_rows, sql, sql_chunks
 from meshnode.storage.chunking import DamagedValue
 from meshnode.storage.copies import PRUNED, Delta, Part, Section, StoreInfo
 from meshnode.storage.runs import MAX_INDEX, Checkpoint, Finished, one_per_index, page_indexes
+from meshnode.storage.sql_engines import is_forbidden
+from meshnode.storage.sql_tables import create_missing
 
 T = TypeVar("T")
 
@@ -34,10 +37,7 @@ _PARTS = (
     .with_for_update(read=True)  # or a database server could delete their chunks meanwhile
 )
 _PART_SIZES = _PARTS.with_only_columns(sql._parts.c.number, sa.func.length(sql._parts.c.data))
-_LABEL = sa.text(
-    "SELECT set_config('application_name', :label, true), set_config('meshnode.chunks', 'on', true), "
-    "set_config('idle_in_transaction_session_timeout', '30s', true)"
-)
+_LABEL = sa.text("SELECT set_config('application_name', :label, true), set_config('meshnode.chunks', 'on', true)")
 _TERMINATE = sa.text(
     "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = current_user "
     'AND datname = current_database() AND starts_with(application_name, :run) AND application_name < :label COLLATE "C"'
@@ -56,8 +56,7 @@ class SqlCopies(sql.SqlRuns):
             is_server = connection.dialect.name == "postgresql"
             if is_server:
                 connection.execute(sa.select(sa.func.pg_advisory_xact_lock(sql._LOCK)))
-            for table in (_identity, sql._fences, sql._parts, shared_rows.TABLE):
-                connection.execute(sa.schema.CreateTable(table, if_not_exists=True))
+            create_missing(connection, _identity, sql._fences, sql._parts, shared_rows.TABLE)
             if outdated_id is not None:
                 connection.execute(_identity.delete().where(_identity.c.id == outdated_id))
             store_id = connection.execute(sa.select(_identity.c.id)).scalar()
@@ -69,12 +68,20 @@ class SqlCopies(sql.SqlRuns):
         return self._run(prepare)
 
     def enable_chunks(self) -> None:
-        """Store large values as shared chunks from now on. Earlier releases can then no longer use the store."""
+        """Store large values as shared chunks from now on. Earlier releases can then no longer use the store.
+
+        Does nothing for a database role that may not alter the tables. It stores values whole until their owner does.
+        """
 
         def enable(connection: Connection) -> None:
             if connection.dialect.name == "postgresql":
                 connection.execute(sa.select(sa.func.pg_advisory_xact_lock(sql._LOCK)))
-            sql_chunks.enable(connection)
+            try:
+                with connection.begin_nested():
+                    sql_chunks.enable(connection)
+            except sa.exc.DBAPIError as error:
+                if not is_forbidden(error):
+                    raise
 
         self._run(enable)
         self._has_enabled_chunks = True
@@ -138,7 +145,7 @@ class SqlCopies(sql.SqlRuns):
 
         def read(connection: Connection) -> Delta:
             if connection.execute(_FENCE, {"run": run_id}).scalar() in (None, PRUNED):
-                raise StorageError(f"this node has no copy of run {run_id}")
+                raise StorageError(f"this node has no copy of run {run_id}", reason=Reason.NO_COPY)
             return self.read_page(run_id, section, after, max_parts)
 
         return self._run(read)
@@ -194,10 +201,12 @@ class SqlCopies(sql.SqlRuns):
         self._replace(connection, sql._parts, [{"run_id": run_id, "number": at, "data": values[at]} for at in values])
 
     def add_finished(self, run_id: str, rows: Sequence[Finished]) -> None:
-        """Store rows, as from a backup; see `Runs`."""
+        """Store rows from a backup. A successful one replaces the stored row, which may be damaged."""
 
         def add(connection: Connection) -> None:
-            sql._put_finished(connection, run_id, _packed(connection, run_id, one_per_index(rows)), replaces_all=False)
+            packed = _packed(connection, run_id, one_per_index(rows))
+            sql._put_finished(connection, run_id, [row for row in packed if row.failed], replaces_all=False)
+            sql._put_finished(connection, run_id, [row for row in packed if not row.failed], replaces_all=True)
 
         self._write(run_id, add)
 

@@ -24,12 +24,14 @@ from sqlalchemy.pool import StaticPool
 
 from meshnode.core.host.private_files import create_database_file
 from meshnode.core.text.redaction import register_secret, url_secrets
-from meshnode.errors import ConfigError
+from meshnode.errors import ConfigError, StorageError
+from meshnode.recovery import Reason
 from meshnode.storage.filesystem_type import is_shared
 from meshnode.storage.growth_limit import FULL, SqliteGrowthLimit
 
 BUSY_S = 30  # how long to wait for another process's write to SQLite
 BUSY_PAUSE_S = 0.01
+STALLED_S = 5  # how long PostgreSQL lets a silent client hold its locks
 GUARD = "this_store_needs_a_newer_meshnode"  # see `sql_chunks`; an earlier release reports this name
 _PRAGMAS = (
     *("synchronous = FULL", "fullfsync = ON", "foreign_keys = ON", f"journal_size_limit = {8 << 20}"),
@@ -102,6 +104,8 @@ def make_engine(url: str) -> sa.Engine:
         sa.event.listen(engine, "do_connect", _create_sqlite_file)
         sa.event.listen(engine, "connect", _set_up_sqlite)
         sa.event.listen(engine, "begin", _begin_sqlite)
+    else:
+        sa.event.listen(engine, "begin", _begin_postgres)
     return engine
 
 
@@ -117,6 +121,23 @@ def is_lost(error: Exception) -> bool:
     # No SQLSTATE: unreachable. 08: connection error. 57P: starting or stopping. 53300: too many connections.
     # 40P01: a deadlock, as between runs that share chunks.
     return state is None or state.startswith(("08", "57P", "53300", "40P01"))
+
+
+def is_forbidden(error: Exception) -> bool:
+    """Return whether the database role lacks a privilege, or does not own a table."""
+    return getattr(getattr(error, "orig", None), "sqlstate", None) == "42501"
+
+
+def storage_error(store: str, error: Exception) -> StorageError:
+    """Convert a driver's error. store: the URL without its password."""
+    cause, message = getattr(error, "orig", None) or error, f"{store}: {first_line(error)}"
+    is_corrupt = getattr(cause, "sqlite_errorcode", 0) & 0xFF in (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB)
+    if is_corrupt or getattr(cause, "sqlstate", None) in ("XX001", "XX002"):
+        advice = "stop its nodes, move it aside, and restore a backup"
+        return StorageError(f"{message}; if this is the run store, it is damaged: {advice}", reason=Reason.DAMAGED)
+    if is_forbidden(error):
+        message += "; connect as the owner of the tables, or grant this role all privileges on them and their sequences"
+    return StorageError(message)
 
 
 def first_line(error: Exception) -> str:
@@ -167,6 +188,12 @@ def _execute_with_retry(connection: Any, statement: str) -> None:
             time.sleep(BUSY_PAUSE_S)
         else:
             return
+
+
+def _begin_postgres(connection: Connection) -> None:
+    # A suspended client, whether idle or not reading a result, loses its transaction, and repeats it when it resumes.
+    limits = ("idle_in_transaction_session_timeout", "tcp_user_timeout")
+    connection.exec_driver_sql("SELECT " + ", ".join(f"set_config('{one}', '{STALLED_S}s', true)" for one in limits))
 
 
 def _begin_sqlite(connection: Connection) -> None:
