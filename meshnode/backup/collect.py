@@ -82,13 +82,17 @@ class Backups:
         while (chunk := await asyncio.to_thread(next, chunks, None)) is not None:
             yield StateChunk(chunk)
         complete: set[str] = set()
+        damaged: dict[str, str] = {}  # a node with a damaged copy, by run
         missed = {"are down": [node.name for node in nodes if node.state in ("dead", "suspect")]}
         for member in (member for member in members if member.state == "alive"):
             try:
                 async for rows in self._spend_of(member):
                     yield rows
                 async for page in self._runs_of(member, records, complete):
-                    yield page
+                    if page.is_damaged:
+                        damaged[page.run_id] = member.name
+                    else:
+                        yield page
             except MeshError as error:
                 if member.node_id == me.node_id:
                     raise
@@ -100,9 +104,14 @@ class Backups:
             for why, names in missed.items()
             if names
         ]
-        if lost := [run for run, record in records.items() if run not in complete and record.status != "deleted"]:
+        if copies := [f"{run} on {name}" for run, name in damaged.items() if run in complete]:
+            warnings.append(f"these copies are damaged, so their runs were read from other nodes: {_some(copies)}")
+        if unreadable := [run for run in damaged if run not in complete]:
+            warnings.append(f"these runs are missing, because they are damaged: {_some(unreadable)}")
+        met = complete | damaged.keys()
+        if lost := [run for run, record in records.items() if run not in met and record.status != "deleted"]:
             warnings.append(f"no copy of these detached runs or jobs could be read: {_some(lost)}")
-        yield End(len(complete), warnings)
+        yield End(len(complete), warnings, damaged=unreadable)
 
     async def _spend_of(self, member: Member) -> AsyncIterator[SpendRows]:
         for table in get_args(Table):  # hourly rows first, because they may be rolled up meanwhile

@@ -53,6 +53,7 @@ class RunPage(msgspec.Struct, array_like=True, frozen=True, tag="run"):
     """A page of a run, which is complete once a page has no `next`.
 
     delta: an encoded `Delta`. run: on the first page, the run as JSON. fence: there, that of a detached run's copy.
+    is_damaged: the page is empty, because this copy cannot be read any further.
     """
 
     run_id: str
@@ -60,14 +61,19 @@ class RunPage(msgspec.Struct, array_like=True, frozen=True, tag="run"):
     next: Cursor | None
     run: bytes = b""
     fence: int | None = None
+    is_damaged: bool = False
 
 
 class End(msgspec.Struct, array_like=True, frozen=True, tag="end"):
-    """The last record. warnings: what the backup lacks. failure: why it was aborted, which makes it invalid."""
+    """The last record. warnings: what the backup lacks. failure: why it was aborted, which makes it invalid.
+
+    damaged: the runs that it lacks because they are damaged.
+    """
 
     runs: int = 0
     warnings: list[str] = []
     failure: str = ""
+    damaged: list[str] = []
 
 
 Record: TypeAlias = Header | StateChunk | SpendRows | RunPage | End

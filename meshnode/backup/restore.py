@@ -7,6 +7,7 @@ replaced last, so a restore that is interrupted can be repeated.
 from __future__ import annotations
 
 import sqlite3
+import time
 from collections.abc import Iterator
 from contextlib import ExitStack, closing
 from dataclasses import dataclass
@@ -30,11 +31,14 @@ from meshnode.models.limits.spend_database import SpendDatabase
 from meshnode.models.limits.spend_rollup import store_hourly, store_monthly
 from meshnode.state.wal import DirectoryLock
 from meshnode.state.wal.epochs import start_epoch
+from meshnode.storage.copies import PRUNED, fence_of
 from meshnode.storage.runs import check_run_id
 from meshnode.storage.sql_copies import SqlCopies
 
 #: Added to each run's fencing epoch, to overtake the owners that it has had since the backup.
 RUN_EPOCH_GAP = 1000
+#: The epoch is also at least the seconds since this Unix time, to overtake an earlier restore of the same backup.
+RUN_EPOCH_ORIGIN_S = 1_750_000_000
 
 
 @dataclass(frozen=True)
@@ -105,6 +109,7 @@ def restore_backup(file: BinaryIO, contents: Contents, data_dir: Path, runs_url:
         has_jobs = any(record.spec.kind == JOB for record in contents.machine.runs)
         if has_jobs and isinstance(store, SqlCopies) and not store.list_runs(limit=1):  # no earlier release uses it
             store.enable_chunks()
+        epochs = _next_epochs(contents, store.fences() if isinstance(store, SqlCopies) else {})
         spend = stack.enter_context(closing(SpendDatabase(data_dir)))
         try:
             file.seek(0)
@@ -112,7 +117,7 @@ def restore_backup(file: BinaryIO, contents: Contents, data_dir: Path, runs_url:
                 if isinstance(record, SpendRows):
                     _merge_spend(spend.connection(), record)
                 elif isinstance(record, RunPage) and record.run_id in contents.runs:
-                    run_pages.write_page(store, record)
+                    run_pages.write_page(store, record, fence_of(epochs.get(record.run_id, 0)))
             spend.connection().execute("PRAGMA synchronous = FULL")
             spend.connection().execute("PRAGMA wal_checkpoint")
             _merge_revocations(data_dir / REVOKED_FILE, header.revoked)
@@ -121,7 +126,12 @@ def restore_backup(file: BinaryIO, contents: Contents, data_dir: Path, runs_url:
         except (OSError, sqlite3.Error) as error:
             raise StorageError(f"cannot restore into {data_dir} ({error}); fix that, and restore again") from None
         if isinstance(store, SqlCopies):
-            _take_over_runs(contents, Copy(store_id, node_id), store.fences())
+            if removed := (contents.runs & epochs.keys()) - store.fences().keys():
+                raise StorageError(
+                    f"another node removed run {min(removed)} during the restore; stop the nodes that share this run "
+                    "store, and restore again"
+                )
+            _take_over_runs(contents, Copy(store_id, node_id), epochs)
         return Restored(node_id, *start_epoch(data_dir, header.mesh_id, node_id, contents.machine, header.term))
 
 
@@ -140,7 +150,17 @@ def _merge_revocations(path: Path, revoked: bytes) -> None:
         write_atomic(path, b"".join(line + b"\n" for line in sorted(lines)))
 
 
-def _take_over_runs(contents: Contents, copy: Copy, fences: dict[str, int]) -> None:
+def _next_epochs(contents: Contents, fences: dict[str, int]) -> dict[str, int]:
+    """Return a fencing epoch for each detached run that is beyond any in the replaced history."""
+    least = int(time.time()) - RUN_EPOCH_ORIGIN_S
+    stored = {run_id: fence >> 32 for run_id, fence in fences.items() if fence != PRUNED}
+    return {
+        record.run_id: max(least, max(record.epoch, stored.get(record.run_id, 0)) + RUN_EPOCH_GAP)
+        for record in contents.machine.runs
+    }
+
+
+def _take_over_runs(contents: Contents, copy: Copy, epochs: dict[str, int]) -> None:
     """Make the restored copy the only one of each detached run. The mesh adds a second one, and resumes the run."""
     records = [
         replace(
@@ -148,10 +168,12 @@ def _take_over_runs(contents: Contents, copy: Copy, fences: dict[str, int]) -> N
             copies=(copy,),
             owner=copy.node,
             status="queued" if record.status in ACTIVE else record.status,
-            epoch=max(record.epoch, fences.get(record.run_id, 0) >> 32) + RUN_EPOCH_GAP,
+            epoch=epochs[record.run_id],
             sequence=0,
         )
         if record.run_id in contents.runs
+        else replace(record, epoch=epochs[record.run_id])  # so that it covers a copy from an earlier restore
+        if record.status == "deleted"
         else record
         for record in contents.machine.runs
     ]

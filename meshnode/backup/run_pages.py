@@ -14,9 +14,9 @@ import msgspec
 from meshnode.backup.records import Cursor, RunPage
 from meshnode.detached.notifications import WEBHOOK_PART
 from meshnode.detached.shipment import MANIFEST
-from meshnode.errors import InvalidInput
+from meshnode.errors import InvalidInput, StorageError
+from meshnode.recovery import Reason
 from meshnode.storage import default_url, open_runs
-from meshnode.storage.chunking import DamagedValue
 from meshnode.storage.copies import PRUNED, Delta
 from meshnode.storage.runs import MESH, PAGE_BYTES, Run, Runs, load_page
 from meshnode.storage.sql_copies import SqlCopies
@@ -60,8 +60,12 @@ def read_pages(meshes: Collection[str], run_ids: Sequence[str], cursor: Cursor) 
                         return pages, done
                     pages.append(_read_page(store, run, at))
                     at, size = pages[-1].next, size + len(pages[-1].delta) + len(pages[-1].run)
-            except (InvalidInput, DamagedValue):
+            except InvalidInput:
                 continue
+            except StorageError as error:
+                if error.reason != Reason.DAMAGED:
+                    raise
+                pages.append(RunPage(run_id, msgspec.msgpack.encode(Delta()), at, is_damaged=True))
     return pages, len(run_ids)
 
 
@@ -89,18 +93,21 @@ def decode_page(page: RunPage) -> tuple[Run | None, Delta]:
     return msgspec.json.decode(page.run, type=Run) if page.run else None, _decode_delta(page.delta)
 
 
-def write_page(store: Runs, page: RunPage) -> None:
-    """Add a page to a store. Idempotent. Rows that the store has stay, and so does a run that it has seen end."""
+def write_page(store: Runs, page: RunPage, min_fence: int = 0) -> None:
+    """Add a page to a store. Idempotent. Later rows that the store has stay, and so does a run that it has seen end.
+
+    min_fence: for a detached run. It is written first, so that no node of the replaced epoch removes the rest.
+    """
     run_id, (run, delta) = page.run_id, decode_page(page)
+    if isinstance(store, SqlCopies) and (page.fence is not None or delta.parts):
+        fences = (min_fence, page.fence or 0, store.fences(run_id).get(run_id, 0))
+        store.put_copy(run_id, max(one for one in fences if one != PRUNED), delta.parts)
     if run is not None and not _is_as_recent(store, run):
         store.put_run(run, delta.points)
         for checkpoint in delta.checkpoints:
             store.checkpoint(run_id, checkpoint.step, checkpoint.state)
     if delta.rows:
         store.add_finished(run_id, delta.rows)
-    if isinstance(store, SqlCopies) and (page.fence is not None or delta.parts):
-        fence = store.fences(run_id).get(run_id, 0)
-        store.put_copy(run_id, max(page.fence or 0, 0 if fence == PRUNED else fence), delta.parts)
 
 
 def _is_as_recent(store: Runs, run: Run) -> bool:

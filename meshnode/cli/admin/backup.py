@@ -19,6 +19,7 @@ from meshnode.core.host.atomic_files import AtomicFile
 from meshnode.core.host.join_settings import resolve_node_path
 from meshnode.core.host.saved_mesh import load_saved_mesh
 from meshnode.errors import ConfigError, InvalidInput, MeshError, StorageError
+from meshnode.recovery import Reason
 
 if TYPE_CHECKING:
     from meshnode.backup.restore import Contents
@@ -53,6 +54,8 @@ def backup(file: Path, node: MeshConnection, as_json: bool) -> None:
                     return data
 
                 end = next(record for record in read_records(copy) if isinstance(record, End))
+            if end.damaged and file.is_file():  # it may have the last intact copies
+                raise _damaged(end.damaged, f"{file} was not replaced, so back up to a new file")
             pending.commit()
     except DamagedBackup as error:
         raise MeshError(f"no backup was written, because {error}; see the node's log, and retry") from None
@@ -69,6 +72,8 @@ def backup(file: Path, node: MeshConnection, as_json: bool) -> None:
         print_status(f"{file} holds the shared state and spend (runs: {end.runs}, {size:,} bytes)")
         if key_file is not None:
             print_status(f"a restored mesh also needs its key, which is not in the backup: keep a copy of {key_file}")
+    if end.damaged:
+        raise _damaged(end.damaged, f"{file} has everything else")
 
 
 @click.command()
@@ -168,6 +173,12 @@ def _describe(contents: Contents) -> dict[str, Any]:
         "runs": len(contents.runs),
         "warnings": warnings,
     }
+
+
+def _damaged(runs: list[str], outcome: str) -> StorageError:
+    which = f"run {runs[0]} is" if len(runs) == 1 else f"{len(runs):,} runs, such as {runs[0]}, are"
+    advice = "start the host of another copy, restore an earlier backup, or use `meshnode runs delete`"
+    return StorageError(f"{which} damaged; {outcome}; {advice}", reason=Reason.DAMAGED)
 
 
 def _unwritable(file: Path, error: OSError) -> StorageError:

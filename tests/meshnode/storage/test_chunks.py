@@ -13,7 +13,9 @@ import pytest
 import sqlalchemy as sa
 from msgspec.structs import replace
 
+from meshnode.backup import run_pages
 from meshnode.errors import StorageError
+from meshnode.recovery import Reason
 from meshnode.storage import growth_limit, sql_chunks
 from meshnode.storage.chunking import DamagedValue
 from meshnode.storage.copies import PRUNED, Delta, Part
@@ -93,7 +95,7 @@ def test_a_file_that_looks_like_a_chunk_list_stays_as_it_is(store):
 def test_a_changed_byte_never_changes_a_value(store, table):
     rng, value, noticed = random.Random(1), DATA[:3000].hex().encode(), 0
     for _ in range(40):
-        put(store, "r", value)  # which also replaces the chunks that were marked
+        put(store, "r", value)  # which also replaces damaged chunks
         assert get(store, "r") == value
         (old,) = rng.choice(query(store, f"SELECT data FROM {table}"))
         new = bytearray(old)
@@ -102,10 +104,114 @@ def test_a_changed_byte_never_changes_a_value(store, table):
         query(store, f"UPDATE {table} SET data = :new WHERE data = :old", new=bytes(new), old=old)
         try:
             assert get(store, "r") == value
-        except DamagedValue as damage:
-            store.repair(damage, b"")
+        except DamagedValue:
             noticed += 1
     assert noticed > 30
+
+
+DAMAGE = {
+    "garbled": "UPDATE meshnode_chunks SET data = digest WHERE id % 3 = 0",
+    "swapped": "UPDATE meshnode_chunks SET data = (SELECT data FROM meshnode_chunks WHERE id = 1) WHERE id % 3 = 0",
+    "missing": "DELETE FROM meshnode_chunks WHERE id % 3 = 0",
+    "list": "UPDATE meshnode_finished SET outcome = substr(outcome, 2)",
+}
+
+
+@pytest.mark.parametrize("damage", DAMAGE)
+def test_one_restore_repairs_a_run_that_the_store_has(store, url, monkeypatch, damage):
+    monkeypatch.setenv("MESHNODE_RUNS", url)
+    put(store, "r", DATA)
+    pages, _ = run_pages.read_pages({""}, ["r"], ("history", -1))
+    query(store, DAMAGE[damage])
+    assert damage == "list" or run_pages.read_pages({""}, ["r"], ("history", -1))[0][-1].is_damaged
+    for page in pages:
+        run_pages.write_page(store, page)
+    assert get(store, "r") == DATA
+
+
+def test_a_new_run_repairs_the_chunks_that_it_shares(store):
+    put(store, "old", DATA)
+    query(store, DAMAGE["garbled"])
+    put(store, "new", DATA)
+    assert get(store, "new") == get(store, "old") == DATA
+
+
+def test_a_corrupt_file_is_reported_as_damage(tmp_path):
+    with closing(SqlCopies(url := f"sqlite:///{tmp_path}/runs.db")) as store:
+        store.prepare()
+    with open(tmp_path / "runs.db", "r+b") as file:
+        file.seek(100)
+        file.write(b"\xff" * 100)
+    with pytest.raises(StorageError, match=r"is damaged.*restore a backup") as caught:
+        SqlCopies(url)
+    assert caught.value.reason == Reason.DAMAGED
+
+
+def test_unpacking_may_grow_a_file_by_more_than_other_transactions(tmp_path, monkeypatch):
+    monkeypatch.setattr(growth_limit, "_UNLIMITED_BYTES", 4 << 20)
+    with closing(SqlCopies(f"sqlite:///{tmp_path}/runs.db")) as store:
+        store.prepare()
+        for run_id in "abcdefgh":
+            put(store, run_id, DATA)
+        store.unpack()
+        assert store.size_of_all() > 4 << 20
+        assert get(store, "h") == DATA
+
+
+@pytest.fixture
+def second_role(postgres):
+    """The URL for a role that has all privileges on the store's tables, and none to create one."""
+    with closing(SqlCopies(postgres)) as owner:
+        owner.prepare()
+        [(schema,)] = query(owner, "SELECT current_schema()")
+        query(owner, f"CREATE ROLE {schema} LOGIN")
+        for what in ("USAGE ON", "ALL ON ALL TABLES IN", "ALL ON ALL SEQUENCES IN"):
+            query(owner, f"GRANT {what} SCHEMA {schema} TO {schema}")
+        yield sa.make_url(postgres).set(username=schema).render_as_string(hide_password=False)
+        query(owner, f"DROP OWNED BY {schema}; DROP ROLE {schema}")
+
+
+def test_a_second_role_works_before_and_after_the_owner_adds_tables(postgres, second_role):
+    with closing(SqlCopies(postgres)) as owner, closing(SqlCopies(second_role)) as other:
+        assert other.prepare() == owner.prepare()
+        put(other, "whole", DATA)
+        put(owner, "owner", DATA)
+        put(other, "chunked", variant(1))
+        assert [get(other, run_id) for run_id in ("whole", "owner", "chunked")] == [DATA, DATA, variant(1)]
+        with pytest.raises(StorageError, match="connect as the owner"):
+            other.unpack()
+        assert len(prune(other, older_than_s=0)) == 3
+
+
+SUSPENDED_PRUNE = """
+import os, signal, sys
+from meshnode.storage import open_runs, pruning, sql_chunks, sql_engines
+
+def release_and_stop(*args, **options):
+    sql_chunks.release = release
+    release(*args, **options)
+    os.kill(os.getpid(), signal.SIGSTOP)
+
+release, sql_chunks.release, sql_engines.STALLED_S = sql_chunks.release, release_and_stop, 1
+pruning.prune(open_runs(sys.argv[1]), older_than_s=0)
+"""
+
+
+@pytest.mark.slow
+def test_a_suspended_prune_loses_its_locks_and_finishes_later(postgres):
+    with closing(SqlCopies(postgres)) as store:
+        store.prepare()
+        put(store, "old", DATA)
+        process = subprocess.Popen([sys.executable, "-c", SUSPENDED_PRUNE, postgres])
+        try:
+            assert os.WIFSTOPPED(os.waitpid(process.pid, os.WUNTRACED)[1])
+            put(store, "new", DATA)
+            process.send_signal(signal.SIGCONT)
+            assert process.wait(60) == 0
+        finally:
+            process.kill()
+            process.wait()
+        assert ([run.run_id for run in store.list_runs()], get(store, "new")) == (["new"], DATA)
 
 
 @pytest.mark.slow
