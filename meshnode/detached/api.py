@@ -35,7 +35,7 @@ from meshnode.detached.status import RunStatus as RunStatus
 from meshnode.detached.stored_status import STATUS_PART, StoredStatus, status_in
 from meshnode.detached.submission import Submitter
 from meshnode.detached.transfer import all_read_chunks, fetch_intact
-from meshnode.errors import BudgetUsedUp, InvalidInput, MeshError, MeshTimeout, NoLeader, Unreachable
+from meshnode.errors import BudgetUsedUp, InvalidInput, MeshError, MeshTimeout, NoLeader, StorageError, Unreachable
 from meshnode.evaluation.dataset import Examples
 from meshnode.evaluation.options import DetachedEvaluateOptions, resolve_budget_alias
 from meshnode.evaluation.request import KIND as EVALUATION
@@ -51,6 +51,7 @@ from meshnode.optimization.history import KIND as OPTIMIZATION
 from meshnode.optimization.options import DetachedOptimizeOptions
 from meshnode.optimization.results import BestState, OptimizationResult, best_state
 from meshnode.optimization.search_space import Trial
+from meshnode.recovery import Reason
 from meshnode.storage.copies import Delta, Section
 from meshnode.storage.runs import LAST, Finished, user_in
 from meshnode.storage.trial_rows import TrialRows, best_trial
@@ -387,15 +388,23 @@ class RunHandle:
 
     async def _read(self, section: Section, after: int) -> Delta:
         record, problem = self._record(), "none of them is alive"
-        holders = {copy.node for copy in record.copies}
+        holders, lacking, damage = {copy.node for copy in record.copies}, set[str](), ""
         for member in sorted(
             self._placement.candidates(), key=lambda one: (one.node_id not in holders, one.node_id != self._source)
         ):
             try:
-                if record.has_copy_in((await self._placement.store_of(member)).id):
+                if record.has_copy_in(store := (await self._placement.store_of(member)).id):
                     self._source = member.node_id
                     return await self._mesh.request(self._source, ReadCopy(self.id, section, after), timeout_s=READ_S)
             except MeshError as error:
                 problem = str(error)
+                if error.reason == Reason.DAMAGED:
+                    damage = f"{member.name}: {error}"
+                elif error.reason == Reason.NO_COPY:
+                    lacking.add(store)
+        if len(lacking) == len(record.copies) and record.status in ("done", "failed") and record == self._record():
+            damage = f"run {self.id} is missing from every store that had it; restore a backup, or delete the run"
+        if damage:
+            raise StorageError(damage, reason=Reason.DAMAGED)
         names = ", ".join(node_name(self._mesh, copy.node) for copy in record.copies)
         raise Unreachable(f"run {self.id} is stored on {names}: {problem}; start one of these nodes")

@@ -24,6 +24,7 @@ from meshnode.evaluation.results import EvaluationResult, Row, Spent, percent
 from meshnode.evaluation.stored_row import account_of, to_row, to_stored_row
 from meshnode.evaluation.table_export import frame, html_table
 from meshnode.optimization.history import KIND, load_trials
+from meshnode.recovery import Reason
 from meshnode.runs.rescoring import Score, rescore, score_here
 from meshnode.runs.score_history import ScoreHistory
 from meshnode.storage import default_url, open_runs
@@ -120,8 +121,9 @@ def _load_through_local_nodes(run: str, local: Run | None) -> StoredRun | None:
         except Unreachable:
             if not is_id:
                 raise
-        except MeshError:
-            continue
+        except MeshError as error:
+            if error.reason == Reason.DAMAGED and not is_id:
+                raise
         else:
             if found[-1].run_id == run:
                 return found[-1]

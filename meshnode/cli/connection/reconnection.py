@@ -11,6 +11,7 @@ from meshnode.cli.common.output import print_status
 from meshnode.cli.connection.mesh_connection import MeshConnection
 from meshnode.core.host.node_registry import LocalNode, running
 from meshnode.errors import MeshError, Unreachable
+from meshnode.recovery import Reason
 
 RECONNECT_S = 60.0
 RETRY_S = 1.0
@@ -19,7 +20,9 @@ T = TypeVar("T")
 
 
 def pause_before_retry(error: Exception, last_contact_at: float) -> None:
-    """Sleep, or raise MeshError if the last contact, a `time.monotonic()`, was too long ago."""
+    """Sleep, or raise MeshError if data is damaged or the last contact, a `time.monotonic()`, was too long ago."""
+    if isinstance(error, MeshError) and error.reason == Reason.DAMAGED:
+        raise error
     if time.monotonic() - last_contact_at > RECONNECT_S:
         raise MeshError(f"{error}; the run is unaffected, wait for it on another --node") from None
     time.sleep(RETRY_S)
