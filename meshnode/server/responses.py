@@ -22,14 +22,14 @@ def json_response(value: Any, status: int = 200) -> Response:
     return Response(to_json(value) + b"\n", status, media_type="application/json")
 
 
-def error_body(code: str, message: str) -> dict[str, Any]:
+def error_body(code: str, message: str, reason: str = "") -> dict[str, Any]:
     """Build the body of an error response, or the last line of a failed stream, with secrets redacted."""
-    return {"error": {"code": code, "message": hide_in_text(message)}}
+    return {"error": {"code": code, "message": hide_in_text(message), **({"reason": reason} if reason else {})}}
 
 
-def error_response(code: str, message: str, status: int, *, retry_after_s: float = 0.0) -> Response:
+def error_response(code: str, message: str, status: int, *, retry_after_s: float = 0.0, reason: str = "") -> Response:
     """Build an error response with secrets redacted."""
-    response = json_response(error_body(code, message), status)
+    response = json_response(error_body(code, message, reason), status)
     if retry_after_s > 0:
         response.headers["retry-after"] = str(max(1, round(retry_after_s)))
     return response
@@ -37,7 +37,9 @@ def error_response(code: str, message: str, status: int, *, retry_after_s: float
 
 def mesh_error_response(error: MeshError) -> Response:
     """Build the error response for a MeshError."""
-    return error_response(error.code, str(error), status_of(error), retry_after_s=error.retry_after_s)
+    return error_response(
+        error.code, str(error), status_of(error), retry_after_s=error.retry_after_s, reason=error.reason
+    )
 
 
 def status_of(error: MeshError) -> int:

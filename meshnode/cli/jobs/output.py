@@ -21,7 +21,7 @@ from meshnode.cli.connection.mesh_connection import MeshConnection
 from meshnode.cli.connection.reconnection import pause_before_retry
 from meshnode.core.text.money import dollars
 from meshnode.core.text.terminal_escaping import visible
-from meshnode.errors import InvalidInput, MeshError
+from meshnode.errors import InvalidInput, MeshError, Unreachable
 from meshnode.jobs.receipt import economy_hint, receipt_pairs
 
 POLL_S = 0.1
@@ -114,7 +114,13 @@ def save_results(result: Mapping[str, Any], node: MeshConnection, out: Path) -> 
     from meshnode.jobs.reader import ResultFile
 
     files = msgspec.convert(result["files"], list[ResultFile])
-    return save_files(files, get_chunks(node, f"/jobs/{result['run']}/files"), out, result["run"])
+    path = f"/jobs/{result['run']}/files"
+    try:
+        return save_files(files, get_chunks(node, path), out, result["run"])
+    except Unreachable:
+        with suppress(Unreachable):  # a download that breaks off cannot say why
+            next(get_chunks(node, f"{path}?verify=true"), None)
+        raise
 
 
 def _wait_until_inactive(run: str, node: MeshConnection) -> Any:

@@ -6,6 +6,9 @@ GET  /jobs/RUN/log?offset=N  a piece of the output from a byte offset; a negativ
 GET  /jobs/RUN/log.txt       all of the output so far
 GET  /jobs/RUN/files         the contents of all result files, concatenated in the order listed
 GET  /jobs/RUN/files/PATH    one result file
+
+An error late in a large download can only end the connection. With `?verify=true`, the two routes for files read the
+contents without sending them, and respond with that error, if any.
 """
 
 from __future__ import annotations
@@ -14,18 +17,23 @@ import asyncio
 from collections.abc import AsyncIterator
 
 import msgspec
+import structlog
 from starlette.requests import ClientDisconnect, Request
 from starlette.responses import Response, StreamingResponse
 from starlette.routing import Route
+from starlette.types import Send
 
 from meshnode.core.decode_errors import UNDECODABLE
-from meshnode.errors import InvalidInput, TooLarge
+from meshnode.errors import InvalidInput, MeshError, TooLarge
 from meshnode.gateway.http.request_body import BODY_SILENCE_S
 from meshnode.jobs.request import JobRequest
 from meshnode.server.responses import json_response
 from meshnode.server.routes import node_of
 
+log = structlog.get_logger("meshnode.http")
+
 MAX_REQUEST_BYTES = 32 << 20
+READ_AHEAD_BYTES = 8 << 20
 # A result is the job's own content, which a browser must not run in the dashboard's origin.
 _DOWNLOAD = {"Content-Disposition": "attachment", "X-Content-Type-Options": "nosniff"}
 
@@ -66,14 +74,45 @@ async def get_log(request: Request) -> Response:
 async def download_log(request: Request) -> Response:
     """Stream a job's whole output as text."""
     job = await node_of(request).jobs.get(request.path_params["run"])
-    return StreamingResponse(job.logs(), media_type="text/plain", headers=_DOWNLOAD)
+    return await _download((text.encode() async for text in job.logs()), "text/plain")
 
 
 async def get_files(request: Request) -> Response:
     """Stream one result file, or all of them."""
     job, path = (await node_of(request).jobs.get(request.path_params["run"])).stored, request.path_params.get("path")
     content = job.result_contents() if path is None else await job.open_file(path)
-    return StreamingResponse(content, media_type="application/octet-stream", headers=_DOWNLOAD)
+    if request.query_params.get("verify") == "true":
+        async for _ in content:
+            pass
+        return json_response({"intact": True})
+    return await _download(content, "application/octet-stream")
+
+
+class _Download(StreamingResponse):
+    """A response that stays incomplete if its content fails, so that the server ends the connection."""
+
+    async def stream_response(self, send: Send) -> None:
+        try:
+            await super().stream_response(send)
+        except MeshError as error:
+            log.warning("a download broke off", error=str(error))
+
+
+async def _download(content: AsyncIterator[bytes], media_type: str) -> Response:
+    """Read the beginning of the content before responding, so that damage there gets an error response."""
+    head = bytearray()
+    async for data in content:
+        head += data
+        if len(head) >= READ_AHEAD_BYTES:
+            break
+
+    async def body() -> AsyncIterator[bytes]:
+        yield bytes(head)
+        head.clear()
+        async for data in content:
+            yield data
+
+    return _Download(body(), media_type=media_type, headers=_DOWNLOAD)
 
 
 async def _chunks(request: Request) -> AsyncIterator[bytes]:

@@ -1,0 +1,77 @@
+"""Damaged and deleted jobs are reported as such, and one restore brings them back for good."""
+
+import json
+import random
+import sqlite3
+import time
+from contextlib import closing
+
+import pytest
+
+from meshnode.detached.redundancy import SWEEP_S
+from tests.acceptance.test_joining import machines as machines
+from tests.support.waiting import wait_until
+
+pytestmark = pytest.mark.timeout(600)
+
+SIZE = 12_000_000  # more than a download reads before it responds
+JOB = f"import random; print('tuned ' * 2000); open('best.bin', 'wb').write(random.Random(1).randbytes({SIZE}))"
+
+
+def finish_job(machine):
+    (project := machine.home / "project").mkdir()
+    (project / "job.py").write_text(JOB)
+    return json.loads(machine("submit --json --folder project --out first job.py").splitlines()[0])["run"]
+
+
+def execute(file, statement):
+    with closing(sqlite3.connect(file, timeout=30)) as database, database:
+        return database.execute(statement).fetchall()
+
+
+def assert_result_is_back(machine, run):
+    machine(f"runs wait {run} --out again")
+    assert (machine.home / "again/best.bin").read_bytes() == random.Random(1).randbytes(SIZE)
+
+
+def test_damage_is_named_and_one_restore_repairs_it(machines):
+    server, *_ = machines
+    store = server.home / "runs.db"
+    server.environment["MESHNODE_RUNS"] = f"sqlite:///{store}"
+    server(f"up --accept-apps {server.flags}")
+    run = finish_job(server)
+    server("backup good")
+    execute(store, "UPDATE meshnode_chunks SET data = digest WHERE id = (SELECT max(id) - 50 FROM meshnode_chunks)")
+    assert "is damaged" in server(f"runs wait {run} --out late", code=1)
+    execute(store, "UPDATE meshnode_chunks SET data = digest")
+    for command in (f"runs wait {run} --out early", f"logs {run}", "runs unpack", "backup good"):
+        assert "is damaged" in server(command, code=1)
+    assert "Traceback" not in server("logs")
+
+    server("down")
+    server("restore good")
+    server("up")
+    assert_result_is_back(server, run)
+
+    execute(store, "DELETE FROM meshnode_fences")
+    assert "restore a backup" in server(f"runs wait {run}", code=1)
+
+
+def test_a_node_of_the_replaced_epoch_leaves_a_restored_job_in_a_shared_store(machines, tmp_path):
+    server, box, _ = machines
+    for machine in (server, box):
+        machine.environment["MESHNODE_RUNS"] = f"sqlite:///{tmp_path}/shared.db"
+    server(f"up --accept-apps {server.flags}")
+    box(f"join {server.json('invite')['token']} --accept-apps {box.flags}")
+    run = finish_job(server)
+    server("backup good")
+    for _ in range(2):  # the second deletion is from the epoch of the first restore
+        server(f"runs delete {run}")
+        wait_until(lambda: not execute(tmp_path / "shared.db", "SELECT 1 FROM meshnode_fences"), "the deletion")
+        server("down")
+        server("restore good")
+        execute(tmp_path / "shared.db", f"INSERT INTO meshnode_fences VALUES ('pruned', {2**63 - 1})")  # forces scans
+        time.sleep(2 * SWEEP_S)
+        execute(tmp_path / "shared.db", "DELETE FROM meshnode_fences WHERE run_id = 'pruned'")
+        server("up")
+        assert_result_is_back(server, run)
