@@ -46,13 +46,18 @@ class SourcedValue:
 
 
 def find_file(given: Path | None) -> Path | None:
-    """Return the given file, else MESHNODE_CONFIG_FILE (empty: no file), else the user or system file."""
+    """Return the given file, else MESHNODE_CONFIG_FILE (empty: no file), else the user or system file.
+
+    A system file that this user cannot read is another user's, such as a service's, and is skipped.
+    """
     if given is not None:
         return path_of(given)
     if (named := os.environ.get(CONFIG_FILE)) is not None:
         return path_of(unquoted(named)) if named else None
     home = os.environ.get("XDG_CONFIG_HOME") or os.path.expanduser("~/.config")
-    return next((path for path in (Path(home, "meshnode", "meshnode.toml"), SYSTEM_FILE) if path.is_file()), None)
+    if os.path.isfile(own := Path(home, "meshnode", "meshnode.toml")):
+        return own
+    return SYSTEM_FILE if os.path.isfile(SYSTEM_FILE) and os.access(SYSTEM_FILE, os.R_OK) else None
 
 
 def read_file(path: Path, known: Mapping[str, FieldInfo]) -> dict[str, SourcedValue]:
