@@ -27,6 +27,11 @@ def host_of(config: Config) -> str:
     return _outgoing_host(config.seeds, socket.AF_INET6 if ":" in config.bind else socket.AF_INET)
 
 
+def default_host(config: Config) -> str:
+    """Return this machine's present address, without resolving any name. It is loopback if there is no other."""
+    return _outgoing_host((), socket.AF_INET6 if ":" in config.bind else socket.AF_INET)
+
+
 def may_move(config: Config) -> bool:
     """Whether the advertised address comes from the routing table and may therefore change."""
     return config.advertise is None and _is_wildcard(config.bind)

@@ -28,7 +28,7 @@ from meshnode.cluster.relay.network import RelayNetwork
 from meshnode.core.addresses import join_address, split_address
 from meshnode.core.host.host_traits import has_battery, is_batch_job
 from meshnode.errors import ConfigError, from_fault
-from meshnode.node.addresses import GOSSIP, HTTP, advertised_port, host_of, local_address, may_move
+from meshnode.node.addresses import GOSSIP, HTTP, advertised_port, default_host, host_of, local_address, may_move
 from meshnode.node.admission import INTERNAL_PREFIX
 
 if TYPE_CHECKING:
@@ -70,7 +70,7 @@ async def bind(
 ) -> BoundSockets:
     """Bind all sockets and register their cleanup on `stack`. Raises ConfigError."""
     base = config.port
-    policy = Policy(config.seeds, outbound_only=config.outbound_only, may_move=may_move(config))
+    policy = Policy(config.seeds, config.outbound_only, may_move(config), lambda: default_host(config))
     network = RelayNetwork(node_id, secured.envelope if secured else None, policy)
     with _as_config_error():
         channels = await open_channels(

@@ -63,6 +63,24 @@ def test_host_detects_its_advertised_address(hosts: Lab) -> None:
     }
 
 
+def test_node_that_starts_before_the_network_leaves_loopback_unless_told_to_use_it(hosts: Lab) -> None:
+    for name in "ac":
+        inside(hosts, name, "ip", "address", "del", f"{ADDRESS[name]}/24", "dev", "eth0")
+    try:
+        hosts.start("c", advertise="127.0.0.1")
+        hosts.wait_started("c")
+        hosts.start("a", advertise=None)
+        hosts.wait_started("a")
+        assert addresses(hosts, "a") == {"a": f"127.0.0.1:{PORT}"}
+    finally:
+        for name in "ca":  # without a default route
+            inside(hosts, name, "ip", "address", "add", f"{ADDRESS[name]}/24", "dev", "eth0")
+    wait_until(lambda: addresses(hosts, "a") == {"a": f"{ADDRESS['a']}:{PORT}"}, "the node to take its address")
+    hosts.start("b", "a")
+    hosts.wait_started("b")
+    assert addresses(hosts, "c") == {"c": f"127.0.0.1:{PORT}"}
+
+
 def test_seed_advertising_loopback_is_rejected_with_a_hint(hosts: Lab) -> None:
     hosts.start("a", advertise="127.0.0.1")
     hosts.wait_started("a")

@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import math
 import random
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
@@ -42,11 +42,13 @@ class Policy(NamedTuple):
     """The settings that govern a node's address.
 
     may_move: the host was not configured, so any address of this machine may be advertised.
+    default_host: returns such an address, also on a network without a default route.
     """
 
     seeds: Sequence[str] = ()
     outbound_only: bool = False
     may_move: bool = False
+    default_host: Callable[[], str] | None = None
 
 
 class DirectAddress(NamedTuple):
@@ -173,6 +175,7 @@ class AddressMonitor:
         checked_at = loop.time()
         while True:
             await asyncio.sleep(POLL_S)
+            self._leave_loopback()
             is_isolated = self._membership.statistics()["live"] == 1
             is_new_route = route != (route := self._route())
             self._has_moved |= is_new_route
@@ -184,6 +187,11 @@ class AddressMonitor:
             if loop.time() >= checked_at + interval_s:
                 await (self._try_direct() if self.reason else self._confirm_direct())
                 interval_s, checked_at = backoff_delay(interval_s, RECHECK_MAX_S), loop.time()
+
+    def _leave_loopback(self) -> None:
+        """Advertise this machine's first address, if the node started before there was one."""
+        if self._policy.may_move and self._policy.default_host is not None and is_loopback(self.direct.host):
+            self._move(self._routed_host() or self._policy.default_host())
 
     def _refuted(self) -> int:
         return int(self._membership.statistics()["refuted"])
