@@ -15,7 +15,7 @@ import msgspec
 import structlog
 
 from meshnode.core.config.node import Config
-from meshnode.core.host.join_settings import NODE_STOPPED, settings_for_saved_mesh
+from meshnode.core.host.join_settings import settings_for_saved_mesh, why_no_seed
 from meshnode.core.host.node_registry import LocalNode, running
 from meshnode.core.runtime.event_loop import new_loop
 from meshnode.core.runtime.loop_thread import LoopThread, call_now
@@ -471,7 +471,7 @@ def connect(*seeds: str, app: App | str | None = None, **settings: Any) -> Block
 def _saved_mesh_settings() -> dict[str, Any]:
     saved = settings_for_saved_mesh()
     if saved is not None and not saved["seeds"]:
-        log.warning(f"continuing without the mesh: {NODE_STOPPED}")
+        log.warning(f"continuing without the mesh: {why_no_seed()}")
     elif saved is None and (nodes := _local_nodes()):
         log.warning(
             f"this process is a mesh by itself, with its own variables, although {nodes[0].name} runs on this machine; "

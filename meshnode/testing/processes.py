@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from meshnode.core.host.detached_process import spawn, wait_until
-from meshnode.core.host.node_registry import is_running, process_start, read_private
+from meshnode.core.host.node_registry import is_running_here, process_record, read_private
 from meshnode.errors import MeshError
 
 READY_TIMEOUT_S = 120.0
@@ -34,8 +34,7 @@ def spawn_node(
     process.returncode = 0  # `is_alive` reaps it, so Popen must neither wait for it nor warn
     return {
         "name": name,
-        "pid": process.pid,
-        "started": process_start(process.pid),
+        **process_record(process.pid),
         "ready_file": str(ready_file),
         "log": str(log),
         "ready": None,
@@ -58,7 +57,7 @@ def is_alive(node: dict[str, Any]) -> bool:
     with contextlib.suppress(ChildProcessError):
         # If this command started the node, reap it so that it does not remain a zombie.
         os.waitpid(node["pid"], os.WNOHANG)
-    return is_running(node["pid"], node["started"])
+    return is_running_here(node)
 
 
 def send_signal(node: dict[str, Any], number: signal.Signals) -> None:

@@ -1,7 +1,8 @@
 """Runs a local cluster as detached processes.
 
 `cluster.json` in the runtime directory records each process id and start time, so that `down` stops exactly the
-processes that `up` started. Logs go to the cache directory.
+processes that `up` started. Logs go to the cache directory. If another host with the same home has its cluster there,
+this host uses a subdirectory of each.
 """
 
 from __future__ import annotations
@@ -15,10 +16,12 @@ from pathlib import Path
 from typing import Any
 
 from meshnode.core.host.detached_process import wait_until
+from meshnode.core.host.process_records import is_from_this_host, origin
 from meshnode.errors import MeshError
 from meshnode.testing.processes import is_alive, send_signal, spawn_node, wait_ready
 
 STOP_TIMEOUT_S = 15.0
+_SCRATCH = "cluster-data"
 
 
 def up(
@@ -30,10 +33,10 @@ def up(
     """
     from meshnode.cli.node.options import load
 
-    if data_dir is None and load(None).data_dir is not None:  # that one belongs to the host's own node
-        data_dir = _scratch_dir()
+    needs_scratch = data_dir is None and load(None).data_dir is not None  # that one belongs to the host's own node
     arguments = [*(["--app", app] if app else []), *(["--workers", str(workers)] if workers is not None else [])]
-    with _state() as nodes:
+    with _state() as (folder, nodes):
+        data_dir = folder / _SCRATCH if needs_scratch else data_dir
         alive = {node["name"]: node for node in nodes if is_alive(node)}
         nodes[:] = list(alive.values())
         seed = next((node["ready"]["gossip"] for node in nodes if node.get("ready")), None)
@@ -42,9 +45,9 @@ def up(
         for name in missing[: max(0, count - len(alive))]:
             _check_free(name)
             placed = ["--port", str(port if seed is None else 0), *arguments]
-            started.append(_spawn(name, seed, placed, data_dir))
+            started.append(_spawn(folder, name, seed, placed, data_dir))
             nodes.append(started[-1])
-            _write(nodes)
+            _write(folder, nodes)
             if seed is None:
                 # The other nodes need its address as their seed.
                 wait_ready(started[-1])
@@ -56,7 +59,7 @@ def up(
 
 def down() -> tuple[list[str], list[str]]:
     """Stop the cluster, killing nodes after a timeout. Returns the names of all stopped and of killed nodes."""
-    with _state() as nodes:
+    with _state() as (folder, nodes):
         running = [node for node in nodes if is_alive(node)]
         for node in running:
             send_signal(node, signal.SIGTERM)
@@ -67,53 +70,56 @@ def down() -> tuple[list[str], list[str]]:
         for node in nodes:
             Path(node["ready_file"]).unlink(missing_ok=True)
         nodes.clear()
-        shutil.rmtree(_scratch_dir(), ignore_errors=True)
+        shutil.rmtree(folder / _SCRATCH, ignore_errors=True)
     return [node["name"] for node in running], forced
 
 
 def status() -> list[dict[str, Any]]:
     """The nodes that `up` started."""
-    with _state() as nodes:
+    with _state() as (_, nodes):
         return [_node_summary(node) for node in nodes]
 
 
-def _scratch_dir() -> Path:
-    from meshnode.core.host.node_registry import runtime_dir
-
-    return runtime_dir() / "cluster-data"
-
-
 @contextlib.contextmanager
-def _state() -> Iterator[list[dict[str, Any]]]:
-    """Lock and yield the stored node list, and write it back even on error."""
-    from meshnode.core.host.node_registry import read_private, runtime_dir
+def _state() -> Iterator[tuple[Path, list[dict[str, Any]]]]:
+    """Lock and yield this host's directory and stored node list, and write the list back even on error."""
+    from meshnode.core.host.node_registry import runtime_dir
 
     with open(runtime_dir() / "cluster.lock", "w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
-        nodes: list[dict[str, Any]] = (read_private(runtime_dir() / "cluster.json") or {}).get("nodes", [])
+        folder, own = runtime_dir(), runtime_dir() / f"cluster-on-{origin()['host']}"
+        if _read(own) or any("host" in node and not is_from_this_host(node) for node in _read(folder)):
+            (folder := own).mkdir(mode=0o700, exist_ok=True)
+        nodes = _read(folder)
         try:
-            yield nodes
+            yield folder, nodes
         finally:
-            _write(nodes)
+            _write(folder, nodes)
 
 
-def _write(nodes: list[dict[str, Any]]) -> None:
-    from meshnode.core.host.node_registry import runtime_dir, write_private
+def _read(folder: Path) -> list[dict[str, Any]]:
+    from meshnode.core.host.node_registry import read_private
 
-    write_private(runtime_dir() / "cluster.json", {"nodes": nodes})
+    return list((read_private(folder / "cluster.json") or {}).get("nodes", []))
 
 
-def _spawn(name: str, seed: str | None, arguments: list[str], data_dir: Path | None) -> dict[str, Any]:
+def _write(folder: Path, nodes: list[dict[str, Any]]) -> None:
+    from meshnode.core.host.node_registry import write_private
+
+    write_private(folder / "cluster.json", {"nodes": nodes})
+
+
+def _spawn(folder: Path, name: str, seed: str | None, arguments: list[str], data_dir: Path | None) -> dict[str, Any]:
     from meshnode.core.host.node_registry import cache_dir, runtime_dir
 
-    log = cache_dir() / "cluster" / f"{name}.log"
+    log = cache_dir() / "cluster" / folder.relative_to(runtime_dir()) / f"{name}.log"
     log.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
     arguments = arguments + (["--seed", seed] if seed else [])
     if data_dir:
         with contextlib.suppress(OSError):  # the node reports an unusable directory
             data_dir.mkdir(mode=0o700, parents=True)
         arguments += ["--data-dir", str(data_dir / name)]
-    return spawn_node(name, arguments, log, runtime_dir() / f"{name}.ready")
+    return spawn_node(name, arguments, log, folder / f"{name}.ready")
 
 
 def _node_summary(node: dict[str, Any]) -> dict[str, Any]:

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any
 
 from meshnode.cli.common.output import print_status
 from meshnode.core.host import join_settings
-from meshnode.core.host.node_registry import LocalNode, find, find_any, running
+from meshnode.core.host.node_registry import LocalNode, find, find_any, running, running_elsewhere
 from meshnode.core.host.saved_mesh import load_saved_mesh
 from meshnode.errors import JoinError, MeshError, Unreachable
 from meshnode.recovery import Reason
@@ -78,7 +78,8 @@ class MeshConnection:
         if not self.is_temporary:
             return find(self.node)
         if not self.seeds:
-            raise MeshError("this machine's node is stopped; start it: meshnode up", reason=Reason.NO_LOCAL_NODE)
+            why = running_elsewhere() or "this machine's node is stopped; start it: meshnode up"
+            raise MeshError(why, reason=Reason.NO_LOCAL_NODE)
         if (local := join_settings.local_node_at(self.seeds)) is None:
             raise MeshError(
                 f"this command needs the HTTP port of the node at {self.seeds[0]}; run it on that machine, or use "
@@ -133,7 +134,7 @@ class MeshConnection:
         if standalone.seeds or (saved := join_settings.settings_for_saved_mesh()) is None:
             return standalone
         if not saved["seeds"]:
-            print_status(f"warning: continuing without the mesh: {join_settings.NODE_STOPPED}")
+            print_status(f"warning: continuing without the mesh: {join_settings.why_no_seed()}")
             return standalone
         return self._config(saved)
 
@@ -145,7 +146,7 @@ class MeshConnection:
             return join_settings.settings_for_node(find_any(self.node))
         saved = join_settings.settings_for_saved_mesh() or {"seeds": _job_seeds()}
         if not saved["seeds"]:
-            raise Unreachable(join_settings.NODE_STOPPED)
+            raise Unreachable(join_settings.why_no_seed())
         return saved
 
     def _config(self, mesh: dict[str, Any], *, http: bool = False) -> Config:

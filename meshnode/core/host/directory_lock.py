@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import fcntl
-import os
 from pathlib import Path
 
 from meshnode.core.host.setup_advice import stop_holder
@@ -16,18 +15,18 @@ _LOCKS = ("lock", "raft/lock")
 def refuse_if_in_use(data_dir: Path) -> None:
     """Raise DirectoryInUse if a lock is held. Changes nothing."""
     for name in _LOCKS:
-        try:
-            descriptor = os.open(data_dir / name, os.O_RDONLY | os.O_CLOEXEC)
-        except OSError:  # the lock file is missing or unreadable
-            continue
-        try:
-            fcntl.flock(descriptor, fcntl.LOCK_SH | fcntl.LOCK_NB)
-        except BlockingIOError:
-            holder = os.pread(descriptor, 32, 0).decode("ascii", "replace").strip()
-            raise DirectoryInUse(
-                f"{data_dir}: in use by process {holder or 'unknown'}; {stop_holder()} choose another data directory"
-            ) from None
-        except OSError:  # the file system has no locks; the writer reports that
-            continue
-        finally:
-            os.close(descriptor)
+        if holder := lock_holder(data_dir / name):
+            raise DirectoryInUse(f"{data_dir}: in use by {holder}; {stop_holder()} choose another data directory")
+
+
+def lock_holder(path: Path) -> str | None:
+    """Describe the process that holds a lock file, such as "process 7 on host-a". Returns None if none does."""
+    try:
+        with path.open("rb") as file:
+            try:
+                fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
+            except BlockingIOError:
+                return f"process {file.read(300).decode('utf-8', 'replace').strip() or 'unknown'}"
+    except OSError:  # the file is missing or unreadable, or the file system has no locks; the writer reports that
+        pass
+    return None

@@ -10,7 +10,7 @@ from typing import Any
 from meshnode.core.addresses import join_address, split_address
 from meshnode.core.host.inherited_settings import HOST_SETTINGS
 from meshnode.core.host.node_client import get_json
-from meshnode.core.host.node_registry import LocalNode, running
+from meshnode.core.host.node_registry import LocalNode, running, running_elsewhere
 from meshnode.core.host.saved_mesh import load_saved_mesh
 from meshnode.core.host.system_info import working_directory
 from meshnode.errors import MeshError
@@ -21,7 +21,7 @@ NODE_STOPPED = "this machine's node is stopped, and its mesh has no other node t
 def settings_for_saved_mesh() -> dict[str, Any] | None:
     """Return the settings for the saved mesh, or None if there is none. Raises ConfigError.
 
-    "seeds" is empty if no member can be contacted; see `NODE_STOPPED`.
+    "seeds" is empty if no member can be contacted; see `why_no_seed`.
     """
     if (saved := load_saved_mesh()) is None:
         return None
@@ -34,6 +34,11 @@ def settings_for_saved_mesh() -> dict[str, Any] | None:
             except MeshError:
                 continue  # the node is stopping or busy
     return saved.client_settings()
+
+
+def why_no_seed() -> str:
+    """Return the message for a saved mesh without a member to contact."""
+    return running_elsewhere() or NODE_STOPPED
 
 
 def settings_for_node(node: LocalNode) -> dict[str, Any]:

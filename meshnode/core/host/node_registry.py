@@ -4,8 +4,9 @@ Each node has an owner-only JSON file in the runtime directory:
 
     $MESHNODE_RUNTIME_DIR, else $XDG_RUNTIME_DIR/meshnode, else ~/.cache/meshnode/run
 
-It contains the `--ready-file` record, the token, the gateway's API key, and the process start time, which guards
-against PID reuse. Readers remove the files of dead processes. The node of `meshnode up` has its file in the saved mesh.
+It contains the `--ready-file` record, the token, the gateway's API key, the host, and the process start time, which
+guards against PID reuse. Readers remove the files of their own host's dead processes. The node of `meshnode up` has its
+file in the saved mesh.
 """
 
 from __future__ import annotations
@@ -23,7 +24,15 @@ from urllib.parse import urlsplit
 
 from meshnode.core.host.atomic_files import write_atomic
 from meshnode.core.host.build import installed_build
-from meshnode.core.host.saved_mesh import REGISTRATION_FILE, load_saved_mesh, mesh_directory
+from meshnode.core.host.directory_lock import lock_holder
+from meshnode.core.host.process_records import is_from_this_host, may_be_local, origin
+from meshnode.core.host.saved_mesh import (
+    DIRECTORY_VARIABLE,
+    PROCESS_FILE,
+    REGISTRATION_FILE,
+    load_saved_mesh,
+    mesh_directory,
+)
 from meshnode.core.host.user_directories import home
 from meshnode.core.text.text_files import read_text
 from meshnode.errors import ConfigError, MeshError
@@ -75,7 +84,7 @@ def registered(
     """Register a node for the duration of the block. `ready` is the `--ready-file` record."""
     path = path or _nodes_dir() / f"{ready['node_id']}.json"
     secret = {"token": token, "model_key": model_key, "model_key_file": model_key_file and str(model_key_file)}
-    write_private(path, {**ready, **secret, "build": installed_build(), "started": process_start(int(ready["pid"]))})
+    write_private(path, {**ready, **secret, "build": installed_build(), **process_record(int(ready["pid"]))})
     try:
         yield path
     finally:
@@ -90,8 +99,10 @@ def running() -> list[LocalNode]:
         record = read_private(path)
         if record is None or not {"pid", "started"} <= record.keys():
             continue
-        if not is_running(record.get("pid"), record.get("started")):
-            if path in entries:  # a saved mesh may be in a home directory that other hosts share
+        if not is_running_here(record):
+            # Earlier releases named no host, and other hosts may share the home directory.
+            is_own = is_from_this_host(record) if "host" in record else not path.is_relative_to(os.path.expanduser("~"))
+            if path in entries and is_own:
                 path.unlink(missing_ok=True)
         elif record.get("http"):
             names = ("token", "name", "node_id", "pid", "gossip", "mesh_id", "model_key", "tls_fingerprint", "build")
@@ -124,10 +135,35 @@ def find(wanted: str | None) -> LocalNode:
     if matches:
         raise MeshError(f"{len(matches)} nodes match: {listed}; pick one with --node NAME or --node HOST:HTTPPORT")
     if not nodes:
-        raise MeshError(
-            NO_NODE if wanted is None else f"no node named {wanted!r}: {NO_NODE}", reason=Reason.NO_LOCAL_NODE
-        )
+        why = running_elsewhere() or NO_NODE
+        if hosts := _other_hosts():
+            why += f"; nodes were also started on {', '.join(hosts)}, which only commands there can use"
+        raise MeshError(why if wanted is None else f"no node named {wanted!r}: {why}", reason=Reason.NO_LOCAL_NODE)
     raise MeshError(f"no node named {wanted!r} is running here; running nodes: {listed}")
+
+
+def running_elsewhere() -> str | None:
+    """Return an error message if the saved mesh's node runs on another host or in another container.
+
+    Only its lock shows that, since the record may be left from a crash, or from this host under an earlier name.
+    """
+    for directory in (entry.parent for entry in _saved_mesh_entry()):
+        record = read_private(directory / PROCESS_FILE)
+        if not record or is_running_here(record) or (record.get("where") and may_be_local(record)):
+            continue
+        if lock_holder(directory / "lock"):
+            host = record.get("host")
+            place = f"on {host}" if host and host != origin()["host"] else "on another host or in another container"
+            return (
+                f"the node of {directory} is running {place} (process {record.get('pid')}); run this command there, "
+                f"or give this host a node of its own by setting {DIRECTORY_VARIABLE} to another directory"
+            )
+    return None
+
+
+def _other_hosts() -> list[str]:
+    records = filter(None, map(read_private, _nodes_dir().glob("*.json")))
+    return sorted({str(one["host"]) for one in records if "host" in one} - {origin()["host"]})
 
 
 def find_any(wanted: str | None) -> LocalNode:
@@ -202,6 +238,16 @@ def process_start(pid: int) -> str | None:
 def is_running(pid: object, started: object) -> bool:
     """Return whether the process with this id and start time is still running."""
     return isinstance(pid, int) and pid > 0 and started is not None and process_start(pid) == started
+
+
+def process_record(pid: int) -> dict[str, Any]:
+    """Return the fields that identify a process of this host; see `process_records`."""
+    return {"pid": pid, "started": process_start(pid), **origin()}
+
+
+def is_running_here(record: Mapping[str, Any]) -> bool:
+    """Return whether the process of a `process_record` is running, and can be signaled from here."""
+    return may_be_local(record) and is_running(record.get("pid"), record.get("started"))
 
 
 def _process_start_by_ps(pid: int) -> str | None:

@@ -28,7 +28,7 @@ class DirectoryLock:
         try:
             fcntl.flock(self._descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
-            holder = os.pread(self._descriptor, 32, 0).decode("ascii", "replace").strip()
+            holder = os.pread(self._descriptor, 300, 0).decode("utf-8", "replace").strip()
             os.close(self._descriptor)
             raise DirectoryInUse(
                 f"{directory}: in use by process {holder or 'unknown'}; stop it or choose another data directory"
@@ -38,7 +38,7 @@ class DirectoryLock:
             raise unusable(directory, error) from None
         try:
             os.ftruncate(self._descriptor, 0)
-            os.pwrite(self._descriptor, f"{os.getpid()}\n".encode(), 0)
+            os.pwrite(self._descriptor, os.fsencode(f"{os.getpid()} on {os.uname().nodename}\n"), 0)
         except OSError as error:  # a full disk shows here first
             os.close(self._descriptor)
             raise unusable(directory, error) from None

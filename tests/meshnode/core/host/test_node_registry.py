@@ -188,3 +188,25 @@ def test_a_node_takes_its_token_from_a_file_and_refuses_one_that_could_be_guesse
     file.unlink()
     with pytest.raises(ConfigError, match="No such file"):
         node_token(file)
+
+
+@pytest.mark.parametrize(
+    ("change", "is_removed"),
+    [({"host": "other", "where": "another-boot pid:[1]"}, False), ({"where": "earlier-boot pid:[1]"}, True)],
+)
+def test_a_process_id_from_another_boot_is_not_looked_up(change: dict[str, str], is_removed: bool) -> None:
+    with registered(ready(), "secret") as path:
+        path.write_text(json.dumps(json.loads(path.read_text()) | change))
+        assert (running(), path.exists()) == ([], not is_removed)
+
+
+def test_an_earlier_releases_entry_works_and_stays_in_a_home(
+    ended: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("HOME", str(tmp_path))
+    with registered(ready(), "secret") as path:
+        record = {name: value for name, value in json.loads(path.read_text()).items() if name not in ("host", "where")}
+        path.write_text(json.dumps(record))
+        assert find(None).token == "secret"
+        path.write_text(json.dumps(record | {"pid": ended}))  # it may be running on another host
+        assert (running(), path.exists()) == ([], True)
