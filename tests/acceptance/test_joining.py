@@ -209,3 +209,12 @@ def test_a_node_runs_from_nothing_but_its_unit(
         wait_until(lambda: not processes_with("HOME", str(home)), "the node to end")
     finally:
         kill_nodes(home)
+
+
+def test_a_change_that_does_not_start_leaves_the_node_running_as_before(machines: list[Machine]) -> None:
+    server, *_ = machines
+    server(f"up {server.flags}")
+    environment = server.environment | {"MESHNODE_APP": "missing:app"}
+    done = COMMANDS.run("up", env=environment, cwd=server.home, timeout_s=2 * PATIENCE_S)
+    assert (done.returncode, "the node runs as before" in done.stderr) == (1, True), done.stderr
+    assert "is already running" in server("up")

@@ -15,8 +15,21 @@ from meshnode.cli.common.output import print_status
 from meshnode.cli.setup import node_log
 from meshnode.core.host.build import installed_build
 from meshnode.core.host.detached_process import spawn, wait_until
-from meshnode.core.host.node_registry import LocalNode, is_running, process_start, read_private, running, write_private
-from meshnode.core.host.saved_mesh import DIRECTORY_VARIABLE, REGISTRATION_FILE, SavedMesh, load_saved_mesh
+from meshnode.core.host.node_registry import (
+    LocalNode,
+    is_running_here,
+    process_record,
+    read_private,
+    running,
+    write_private,
+)
+from meshnode.core.host.saved_mesh import (
+    DIRECTORY_VARIABLE,
+    PROCESS_FILE,
+    REGISTRATION_FILE,
+    SavedMesh,
+    load_saved_mesh,
+)
 from meshnode.core.text.text_files import read_leniently
 from meshnode.errors import ConfigError, MeshError, MeshTimeout
 
@@ -28,7 +41,6 @@ if TYPE_CHECKING:
 NODE_COMMAND = (sys.executable, "-P", "-m", "meshnode", "up", "--foreground")
 #: How long a node may take to start or stop, beyond its join or drain timeout.
 GRACE_S = 120.0
-_PROCESS_FILE = "process.json"
 _BUILD = "the installed meshnode"
 _NOTICE_AFTER_S = 3.0
 
@@ -45,8 +57,8 @@ def run_in_foreground(saved: SavedMesh, config: Config) -> None:
 
     lock = DirectoryLock(saved.directory)
     try:
-        process = {"pid": os.getpid(), "started": process_start(os.getpid()), "setup": _setup_digests(saved, config)}
-        write_private(saved.directory / _PROCESS_FILE, process)
+        process = {**process_record(os.getpid()), "setup": _setup_digests(saved, config)}
+        write_private(saved.directory / PROCESS_FILE, process)
         threading.Thread(target=node_log.keep_rotating, args=[saved.log_file], name="log", daemon=True).start()
         serve(config, "auto", registration=saved.directory / REGISTRATION_FILE)
     finally:
@@ -55,8 +67,8 @@ def run_in_foreground(saved: SavedMesh, config: Config) -> None:
 
 def node_pid(saved: SavedMesh) -> int | None:
     """Return the process id of the node, also while it starts or drains. None if it is stopped."""
-    record = read_private(saved.directory / _PROCESS_FILE) or {}
-    return int(record["pid"]) if is_running(record.get("pid"), record.get("started")) else None
+    record = read_private(saved.directory / PROCESS_FILE) or {}
+    return int(record["pid"]) if is_running_here(record) else None
 
 
 def serving_node(saved: SavedMesh) -> LocalNode | None:
@@ -67,7 +79,7 @@ def serving_node(saved: SavedMesh) -> LocalNode | None:
 
 def changes_since_start(saved: SavedMesh, config: Config) -> list[str]:
     """Name the parts of this setup that differ from those with which the running node was started."""
-    started = (read_private(saved.directory / _PROCESS_FILE) or {}).get("setup")
+    started = (read_private(saved.directory / PROCESS_FILE) or {}).get("setup")
     wanted = _setup_digests(saved, config)
     if not isinstance(started, dict):  # an earlier release
         return [_BUILD]
@@ -105,6 +117,8 @@ def start_node(saved: SavedMesh, config: Config, service: Service | None) -> Loc
     if (node := serving_node(saved)) is None:
         if service is not None:
             service.uninstall()  # or it would be restarted for ever
+        elif process is not None:  # it logs its error before it exits
+            wait_until(lambda: process.poll() is not None, GRACE_S)
         error = node_log.fatal_error(saved.log_file, offset)
         raise MeshError(f"the node did not start: {error or 'see `meshnode logs`'}")
     for warning in node_log.section_warnings(saved.log_file, offset):
@@ -116,7 +130,7 @@ def stop_node(saved: SavedMesh, service: Service | None) -> bool:
     """Stop the node and remove its service, if any. Returns whether it was running."""
     pid = node_pid(saved)
     if service is not None:
-        service.uninstall()
+        service.stop()
     if pid is not None and node_pid(saved) == pid:
         with contextlib.suppress(ProcessLookupError):
             os.kill(pid, signal.SIGTERM)

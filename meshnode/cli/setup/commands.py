@@ -36,7 +36,7 @@ from meshnode.cli.setup.settings import (
 )
 from meshnode.core.addresses import has_port, join_address, split_address
 from meshnode.core.host.inherited_settings import MESH_WIDE_SETTINGS
-from meshnode.core.host.node_registry import LocalNode
+from meshnode.core.host.node_registry import LocalNode, running_elsewhere
 from meshnode.core.host.saved_mesh import SavedMesh, load_saved_mesh, mesh_directory
 from meshnode.core.host.setup_advice import free_base_port
 from meshnode.core.host.user_directories import unix_user
@@ -81,6 +81,8 @@ def up(unset: tuple[str, ...], service: bool, foreground: bool, as_json: bool, *
             launch.saved.save()  # a new flag may repeat a default
             _report(node, "is already running", launch, as_json=as_json)
             return
+    launch.check_service()
+    if node is not None:
         print_status(f"restarting {node.name}; changed: {', '.join(changes)}")
     _start(launch, before, as_json=as_json)
 
@@ -94,16 +96,18 @@ def restart(as_json: bool) -> None:
     """
     if (before := _load()) is None:
         raise MeshError("no mesh is saved here, so there is no node to restart; `meshnode up` starts one")
-    _start(_Launch.checked(before, {}), before, as_json=as_json)
+    launch = _Launch.checked(before, {})
+    launch.check_service()
+    _start(launch, before, as_json=as_json)
 
 
 def _start(launch: _Launch, before: SavedMesh | None, *, as_json: bool) -> None:
-    """Replace the running node, if any. If the new one does not start, the earlier setup stays saved."""
+    """Replace the running node, if any. If the new one fails, the earlier setup stays saved, and runs again."""
     saved = launch.saved
     is_new = saved.mesh_id is None and not launch.config.seeds
     if not saved.key_file.exists() and not (is_new and "key_file" not in saved.settings):
         raise ConfigError(f"the mesh key {saved.key_file} is missing; get it with `meshnode join TOKEN`")
-    launch.stop_running_node()
+    was_running = launch.stop_running_node()
     if saved != before:
         saved.save()
     try:
@@ -117,11 +121,24 @@ def _start(launch: _Launch, before: SavedMesh | None, *, as_json: bool) -> None:
             saved.remove()
             raise
         before.save()
+        if was_running and _start_as_before(before, launch.saved):
+            raise MeshError(f"{error}. The changes are not saved, and the node runs as before") from None
         raise MeshError(
             f"{error}. The changes are not saved: without them, `meshnode up` starts it as before"
         ) from None
     if node is not None:
         _report(node, "founded a mesh" if is_new else "is up", launch, as_json=as_json)
+
+
+def _start_as_before(before: SavedMesh, failed: SavedMesh) -> bool:
+    """Start the earlier setup without the variables of the one that failed. Returns whether it has started."""
+    for name in failed.variables or ():
+        os.environ.pop(name, None)
+    try:
+        _Launch.checked(before, {}).start()
+    except MeshError:
+        return False
+    return True
 
 
 @click.command(cls=SetupCommand, epilog=_ALL_FLAGS)
@@ -157,6 +174,7 @@ def join(
 
     before = _load()
     launch = _Launch.checked(before, given, service=service, foreground=foreground)  # before the token is spent
+    launch.check_service()
     saved = with_joiner_port(launch.saved)
     saved.create_directory()
     try:
@@ -194,11 +212,13 @@ def down(leave: bool, force: bool, as_json: bool) -> None:
     saved = _load()
     if saved is None:
         raise MeshError("no mesh is saved here, so there is no node to stop; `meshnode leave` stops one from `start`")
+    if (service := service_for(saved, install=False)) is not None:
+        service.check_changeable()
     node = serving_node(saved)
     if leave and node is None and not force:
         refuse_if_runs_are_stored(saved.mesh_id)
     remaining = retire(node, force=force).get("durability") if leave and node is not None else None
-    was_running = stop_node(saved, service_for(saved, install=False)) or node is not None
+    was_running = stop_node(saved, service) or node is not None
     archive = saved.archive(time.strftime("left-%Y%m%d-%H%M%S")) if leave else None
     if as_json:
         print_json({"stopped": was_running, "archive": archive and str(archive)})
@@ -252,12 +272,18 @@ class _Launch:
             saved, config, service_for(saved, install=True) if is_service and not foreground else None, foreground
         )
 
-    def stop_running_node(self) -> None:
-        """Make way for the new node."""
+    def check_service(self) -> None:
+        """Raise MeshError if a service is to be replaced, installed or removed, and this process cannot do that."""
+        if not self.foreground and (service := self.service or service_for(self.saved, install=False)) is not None:
+            service.check_changeable()
+
+    def stop_running_node(self) -> bool:
+        """Make way for the new node. Returns whether one was running."""
         if not self.foreground:
-            stop_node(self.saved, service_for(self.saved, install=False))
-        elif (pid := node_pid(self.saved)) is not None:
+            return stop_node(self.saved, service_for(self.saved, install=False))
+        if (pid := node_pid(self.saved)) is not None:
             raise MeshError(f"the node is already running (process {pid}); stop it first with `meshnode down`")
+        return False
 
     def start(self) -> LocalNode | None:
         """Return the background node once it serves, or None when the node in this process has stopped."""
@@ -268,9 +294,14 @@ class _Launch:
 
 
 def _load() -> SavedMesh | None:
-    """Return the saved mesh. An earlier release saved only flags, so the rest comes from its service and node."""
+    """Return the saved mesh. An earlier release saved only flags, so the rest comes from its service and node.
+
+    Raises MeshError if its node runs on another host.
+    """
     if (saved := load_saved_mesh()) is None:
         return None
+    if why := running_elsewhere():
+        raise MeshError(why)
     complete = replace(saved, is_service=saved.is_service or service_for(saved, install=False) is not None)
     if saved.variables is None and (pid := node_pid(saved)) is not None:
         complete = replace(complete, variables=adopt_variables(saved, pid))

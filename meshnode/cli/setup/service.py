@@ -19,6 +19,7 @@ from meshnode.core.host.atomic_files import OWNER_ONLY, write_atomic
 from meshnode.core.host.saved_mesh import DIRECTORY_VARIABLE, SavedMesh
 from meshnode.core.host.user_directories import home, state_dir, unix_user
 from meshnode.errors import ConfigError, MeshError
+from meshnode.storage.filesystem_type import is_shared
 
 if TYPE_CHECKING:
     from meshnode.core.config.node import Config
@@ -45,6 +46,20 @@ class Service(ABC):
     @abstractmethod
     def check_available(self) -> None:
         """Raise ConfigError unless the service manager runs here."""
+
+    @abstractmethod
+    def check_responds(self) -> None:
+        """Raise MeshError if the service manager runs here, but this process cannot use it."""
+
+    def check_changeable(self) -> None:
+        """Raise MeshError unless this process can change the service. Call it before changing anything."""
+        self.check_responds()
+        if not os.access(folder := next(filter(os.path.exists, self.file.parents)), os.W_OK):
+            raise MeshError(f"nothing was changed, because {folder} is not writable; make it writable")
+
+    def stop(self) -> None:
+        """Uninstall a service that may be running. Raises MeshError, and keeps its files, if the manager refuses."""
+        self.uninstall()
 
     @abstractmethod
     def install(self, command: Sequence[str], config: Config) -> None:
@@ -74,6 +89,24 @@ class SystemdService(Service):
                 "--service needs systemd or launchd, and neither runs here; run `meshnode up --unset service`, or "
                 "have your supervisor run `meshnode up --foreground`"
             )
+
+    def check_responds(self) -> None:
+        """Raise MeshError if systemctl fails, as it does for a user's units under cron or `sudo -u`."""
+        if SYSTEMD_RUNNING.is_dir():
+            session = f"use a login session, or set XDG_RUNTIME_DIR=/run/user/{os.geteuid()}"
+            _run(
+                *self._systemctl, "show-environment", advice=self._unchanged("fix that" if self._is_system else session)
+            )
+
+    def stop(self) -> None:
+        """Uninstall the unit, unless systemd cannot stop it."""
+        if SYSTEMD_RUNNING.is_dir():
+            _run(*self._systemctl, "stop", self.file.name, advice=self._unchanged("fix that"))
+        self.uninstall()
+
+    def _unchanged(self, fix: str) -> str:
+        other = f"if the service no longer runs, delete {self.file}" if os.path.exists(self.file) else f"or {_WITHOUT}"
+        return f"the node and its service are unchanged; {fix}; {other}"
 
     def install(self, command: Sequence[str], config: Config) -> None:
         """Write the unit and its environment, and enable and start it."""
@@ -111,7 +144,7 @@ class SystemdService(Service):
 # Written by `meshnode up --service`. `meshnode down` removes it.
 [Unit]
 Description=meshnode
-{network}StartLimitIntervalSec=0
+{network}{_this_host_only() if is_shared(self.file) else ""}StartLimitIntervalSec=0
 
 [Service]
 EnvironmentFile={self._environment_file}
@@ -143,6 +176,11 @@ class LaunchdService(Service):
 
     def check_available(self) -> None:
         """Do nothing: every Mac runs launchd."""
+
+    def check_responds(self) -> None:
+        """Raise MeshError if the user is not logged in at the screen."""
+        advice = f"the node and its service are unchanged; log in at the screen, or delete {self.file} and {_WITHOUT}"
+        _run("launchctl", "print", self._domain, advice=advice)
 
     def install(self, command: Sequence[str], config: Config) -> None:
         """Write the property list, and load it."""
@@ -189,6 +227,14 @@ def _user_units() -> Path:
     return Path(os.environ.get("XDG_CONFIG_HOME") or os.path.expanduser("~/.config"), "systemd", "user")
 
 
+def _this_host_only() -> str:
+    """Return conditions that keep other hosts with the same home from starting a unit. One match is enough."""
+    names = [os.uname().nodename]
+    with contextlib.suppress(OSError, ValueError):
+        names += Path("/etc/machine-id").read_text().split()[:1]  # which outlasts a change of the name
+    return "".join(f"ConditionHost=|{name}\n" for name in names)
+
+
 def _backslashed(text: str, also: str = "") -> str:
     """Escape a string for systemd's double quotes."""
     return "".join(f"\\{letter}" if letter in f'\\"{also}' else letter for letter in text)
@@ -202,11 +248,11 @@ def _write(path: Path, content: bytes, mode: int) -> None:
         raise MeshError(f"{path}: {error.strerror}; make it writable, or {_WITHOUT}") from None
 
 
-def _run(*command: str) -> None:
+def _run(*command: str, advice: str = "") -> None:
     try:
         done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False)
     except OSError as error:
-        raise MeshError(f"cannot run {command[0]}: {error.strerror}; {_WITHOUT}") from None
+        raise MeshError(f"cannot run {command[0]}: {error.strerror}; {advice or _WITHOUT}") from None
     if done.returncode:
-        reason = done.stderr.strip() or f"exit code {done.returncode}"
-        raise MeshError(f"`{' '.join(command)}` failed ({reason}); fix that, or {_WITHOUT}")
+        reason = " ".join(done.stderr.split()) or f"exit code {done.returncode}"
+        raise MeshError(f"`{' '.join(command)}` failed ({reason}); {advice or f'fix that, or {_WITHOUT}'}")

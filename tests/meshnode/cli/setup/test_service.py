@@ -6,11 +6,13 @@ import os
 import plistlib
 import shutil
 import subprocess
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
+from click.testing import CliRunner
 
-from meshnode.cli.setup import service
+from meshnode.cli.setup import commands, service
 from meshnode.cli.setup.background import NODE_COMMAND
 from meshnode.cli.setup.service import LaunchdService, SystemdService
 from meshnode.cli.setup.settings import node_config
@@ -34,8 +36,10 @@ def test_systemd_accepts_the_unit(saved: SavedMesh, home: Path, monkeypatch: pyt
     if shutil.which("systemd-analyze") is None:
         pytest.skip("systemd-analyze is missing; install systemd")
     monkeypatch.setattr(os, "geteuid", lambda: uid)
+    monkeypatch.setattr(service, "is_shared", lambda _: bool(uid))
     unit = SystemdService(saved)
     unit.install(NODE_COMMAND, node_config(saved))
+    assert (f"ConditionHost=|{os.uname().nodename}\n" in unit.file.read_text()) == bool(uid)
     assert unit.file.parent == (home / ".config/systemd/user" if uid else service.SYSTEM_UNITS)
     command = ["systemd-analyze", "verify", "--man=no", "--generators=no", str(unit.file)]
     checked = subprocess.run(command, capture_output=True, text=True)
@@ -87,3 +91,19 @@ def test_a_machine_without_systemd_is_told_the_alternative(saved: SavedMesh, mon
     monkeypatch.setattr(service, "SYSTEMD_RUNNING", saved.directory / "missing")
     with pytest.raises(ConfigError, match="meshnode up --foreground"):
         SystemdService(saved).check_available()
+
+
+@pytest.mark.parametrize("failing", ["*", "*stop*"])
+@pytest.mark.parametrize("line", ["restart", "down", "down --leave --force", "up --tag a=b", "up --unset service"])
+def test_a_service_manager_that_refuses_changes_nothing(
+    saved: SavedMesh, home: Path, tmp_path: Path, line: str, failing: str
+) -> None:
+    replace(saved, is_service=True, variables={}).save()
+    saved.key_file.touch()
+    SystemdService(saved).install(NODE_COMMAND, node_config(saved))
+    (tmp_path / "bin/systemctl").write_text(f'#!/bin/sh\ncase "$*" in {failing}) echo No bus >&2; exit 1;; esac\n')
+    before = {file: file.read_bytes() for file in home.rglob("*") if file.is_file()}
+    name, *arguments = line.split()
+    with pytest.raises(MeshError, match=r"No bus.*unchanged"):
+        CliRunner().invoke(getattr(commands, name), arguments, catch_exceptions=False)
+    assert {file: file.read_bytes() for file in home.rglob("*") if file.is_file()} == before
