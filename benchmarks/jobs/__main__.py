@@ -1,11 +1,12 @@
 """Jobs on three node processes with separate SQLite stores, against a simulated vendor.
 
-    python -m benchmarks.jobs [start] [overhead] [replay] [failover] [--rounds N] [--metric-calls N] [--responses N]
+    python -m benchmarks.jobs [PART]... [--rounds N] [--metric-calls N] [--responses N]
 
 start      from the start of `meshnode submit` to the first output of a script with a cached environment
 overhead   GEPA with a 200 ms model, alone, as a job, and redirected from its own URL, timed by the script itself
 replay     records responses, then replays them with --reuse; also the host's peak memory
 failover   GEPA whose host gets SIGKILL at 60 %, and the requests that it pays for again
+exec       without any node: the time to a script's first output, and GEPA, each alone and under `meshnode exec`
 
 `benchmarks.jobs.ray_job` runs the same script as a Ray job.
 """
@@ -114,6 +115,32 @@ async def overhead(options):
         print(f"{name}: {median(samples):.2f} s ({median(samples) / median(direct) - 1:+.1%})")
 
 
+async def in_place(options):
+    wrapper = [sys.executable, "-m", "meshnode", "exec", "--budget-usd", "100", "--"]
+    gepa = [SCRIPTS / "tune.py", "gepa", str(options.metric_calls), "7"]
+
+    async def seconds(prefix, arguments):
+        """Return the time to the first output, and all output."""
+        with tempfile.TemporaryDirectory() as home:
+            variables = {"HOME": home, "OPENAI_BASE_URL": vendor, "OPENAI_API_KEY": "made-up-vendor-key"}
+            began, pipes = time.monotonic(), {"stdout": subprocess.PIPE, "stderr": subprocess.DEVNULL}
+            script = await asyncio.create_subprocess_exec(
+                *prefix, sys.executable, *arguments, cwd=home, env=variables, **pipes
+            )
+            first = await script.stdout.read(1)
+            return time.monotonic() - began, (first + (await script.communicate())[0]).decode()
+
+    starts, runs = ([], []), ([], [])
+    with process("benchmarks.jobs.model", str(LATENCY_S), "repeatable") as vendor:
+        for _ in range(options.rounds):
+            for arm, prefix in enumerate(([], wrapper)):
+                starts[arm].append((await seconds(prefix, ["-c", "print()"]))[0])
+                runs[arm].append(seconds_in((await seconds(prefix, gepa))[1]))
+    (start_s, wrapped_start_s), (run_s, wrapped_run_s) = map(median, starts), map(median, runs)
+    print(f"exec adds {wrapped_start_s - start_s:.2f} s to the start")
+    print(f"GEPA: alone {run_s:.2f} s, under exec {wrapped_run_s:.2f} s ({wrapped_run_s / run_s - 1:+.1%})")
+
+
 def stored_mb(mesh):
     return sum(file.stat().st_size for file in mesh.folder.parent.rglob("*.db")) / 1e6
 
@@ -155,7 +182,7 @@ async def failover(options):
 
 
 async def main():
-    parts = {"start": start, "overhead": overhead, "replay": replay, "failover": failover}
+    parts = {"start": start, "overhead": overhead, "replay": replay, "failover": failover, "exec": in_place}
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("parts", nargs="*")
     parser.add_argument("--rounds", type=int, default=3)

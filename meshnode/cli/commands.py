@@ -31,6 +31,7 @@ COMMANDS = {
     "top": "monitoring.top:top",
     "tap": "monitoring.tap:tap",
     "advice": "monitoring.advice:advice",
+    "exec": "jobs.exec:exec_command",
     "submit": "jobs.commands:submit",
     "logs": "jobs.commands:logs",
     "programs": "monitoring.status:programs",
@@ -66,7 +67,7 @@ ALIASES = {"page": "dashboard", "jobs": "runs"}
 #: The commands that `--help` lists, by heading.
 EVERYDAY = {
     "Set up a mesh": ("up", "invite", "join", "down"),
-    "Run scripts and programs": ("submit", "logs", "runs", "eval", "optimize"),
+    "Run scripts and programs": ("exec", "submit", "logs", "runs", "eval", "optimize"),
     "Use models": ("models", "ask", "spend"),
     "Inspect the mesh": ("members", "dashboard", "doctor"),
 }
@@ -75,7 +76,7 @@ EVERYDAY = {
 HEADINGS = {
     "up": "Start and stop",
     "members": "Inspect the mesh",
-    "submit": "Run scripts and programs",
+    "exec": "Run scripts and programs",
     "models": "Use models",
     "vars": "Share variables and call handlers",
     "keygen": "Set up and repair",

@@ -16,6 +16,7 @@ from typing import Unpack
 import msgspec
 import structlog
 
+from channels.text import readable
 from consensus.machines.runs import SWEEP_ID, Copy, RunRecord, RunSpec, member_id, sweep_of
 from meshnode.cluster.security.keyfile import KeyFile, make_key
 from meshnode.cluster.security.keyring import KeyRing
@@ -40,7 +41,9 @@ from meshnode.jobs.handle import JobHandle as JobHandle
 from meshnode.jobs.handle import download as download
 from meshnode.jobs.handle import follow_log as follow_log
 from meshnode.jobs.host import JobHost, no_host
+from meshnode.jobs.in_place import FOLDER_SETTING, InPlaceExecution, title_of
 from meshnode.jobs.job_secrets import erase_secrets, erase_secrets_of_ended_jobs, seal
+from meshnode.jobs.local_command import LocalCommand
 from meshnode.jobs.parts import KIND, JobState, json_part
 from meshnode.jobs.reader import JobReader, JobResult
 from meshnode.jobs.recovery import maintain_folders
@@ -56,7 +59,7 @@ from meshnode.mesh import Mesh
 from meshnode.models.limits.run_budget import commit_budget, within_budget
 from meshnode.shipping.project import project_chunks
 from meshnode.storage.copies import Delta, Part, fence_of
-from meshnode.storage.runs import NAME, Run, new_run, new_run_id, resolve_run
+from meshnode.storage.runs import LAST, NAME, Run, Runs, all_runs, new_run, new_run_id, resolve_run
 
 log = structlog.get_logger("meshnode.jobs")
 
@@ -256,36 +259,23 @@ class Jobs:
 
         stop: ends the command when set. Its last output and its files are stored, and the error is Closed.
         """
-        store, keys = self._detached.store, KeyRing(KeyFile((make_key(),)))  # its secrets die with this process
-        run, reused = await self._new_run(packed.request)
-        async for delta in _deltas(run, packed.request, _content(packed), reused, keys):
-            await store.write(run.run_id, fence_of(0), msgspec.structs.replace(delta, run=run, creates=True))
-        if reused is not None:
-            is_elsewhere = self._mesh.state.machine.runs.get(reused.run_id) is not None  # a copy here may be outdated
-            share = None if is_elsewhere else partial(store.share_rows, run.run_id, reused.run_id)
-            await reuse_rows(run, _rows_of(reused), [Destination(partial(store.write, run.run_id, fence_of(0)), share)])
-        me, stop, interrupted = self._mesh.me.node_id, stop or asyncio.Event(), Closed("interrupted")
-        record = RunRecord(run.run_id, RunSpec(KIND, "", "", 0), (Copy((await store.identify()).id, me),), me, epoch=1)
-        writer, job = (
-            CopyWriter(self._mesh, store, self._detached.placement, record),
-            JobReader.in_store(store, run.run_id),
-        )
-
-        site = replace(self._site(), keys=keys, is_submitters=True)
+        site, writer, job = await self._store_here(packed.request, _content(packed))
+        store, run_id = self._detached.store, job.run_id
+        stop, interrupted = stop or asyncio.Event(), Closed("interrupted")
 
         async def attempt() -> MeshError | None:
             try:
-                async with within_budget(self._mesh, run.run_id, packed.request.budget_usd):
+                async with within_budget(self._mesh, run_id, packed.request.budget_usd):
                     while not stop.is_set():
                         with suppress(Unreachable):  # an outage has reached the script, which a restart undoes
-                            await Execution(site, run.run_id, writer, LiveProgress()).run()
+                            await Execution(site, run_id, writer, LiveProgress()).run()
                             return None
                         await asyncio.sleep(RESTART_S)
                 return interrupted
             except MeshError as error:
                 return error
             finally:
-                await erase_secrets(store, run.run_id)
+                await erase_secrets(store, run_id)
 
         async def is_running() -> bool:
             return not running.done()
@@ -300,6 +290,41 @@ class Jobs:
             stopping.cancel()  # which also cancels the attempt, unless `stop` has
             await asyncio.wait([running, stopping])
         return job, interrupted if running.cancelled() else running.result()
+
+    async def run_in_place(
+        self, command: LocalCommand, options: Mapping[str, object], notify: Callable[[str], None]
+    ) -> tuple[JobReader, MeshError | None]:
+        """Like `run_here`, for a command that runs once, where it is. notify: see `InPlaceExecution`."""
+        given, folder = {"command": title_of(command.words), "project": {"files": []}}, readable(os.getcwd())
+        request = msgspec.convert({**options, **given}, JobRequest)
+        request.check_options()
+        if request.reuse == LAST:  # a newer run of another kind, folder or host has nothing to replay
+            request = msgspec.structs.replace(request, reuse=await self._detached.store.call(partial(_last_in, folder)))
+        site, writer, job = await self._store_here(request, read_in_thread(iter(())), {FOLDER_SETTING: folder})
+        try:
+            async with within_budget(self._mesh, job.run_id, request.budget_usd):
+                await InPlaceExecution(command, notify, site, job.run_id, writer).run()
+        except MeshError as error:
+            return job, error
+        return job, None
+
+    async def _store_here(
+        self, request: JobRequest, content: AsyncIterable[bytes], settings: Mapping[str, str] | None = None
+    ) -> tuple[Site, CopyWriter, JobReader]:
+        """Create a job in this process's own run store, without a record in the mesh."""
+        store, keys = self._detached.store, KeyRing(KeyFile((make_key(),)))  # its secrets die with this process
+        run, reused = await self._new_run(request)
+        run = msgspec.structs.replace(run, settings={**run.settings, **(settings or {})})
+        async for delta in _deltas(run, request, content, reused, keys):
+            await store.write(run.run_id, fence_of(0), msgspec.structs.replace(delta, run=run, creates=True))
+        if reused is not None:
+            is_elsewhere = self._mesh.state.machine.runs.get(reused.run_id) is not None  # a copy here may be outdated
+            share = None if is_elsewhere else partial(store.share_rows, run.run_id, reused.run_id)
+            await reuse_rows(run, _rows_of(reused), [Destination(partial(store.write, run.run_id, fence_of(0)), share)])
+        me = self._mesh.me.node_id
+        record = RunRecord(run.run_id, RunSpec(KIND, "", "", 0), (Copy((await store.identify()).id, me),), me, epoch=1)
+        writer = CopyWriter(self._mesh, store, self._detached.placement, record)
+        return replace(self._site(), keys=keys, is_submitters=True), writer, JobReader.in_store(store, run.run_id)
 
     async def maintain(self) -> None:
         """Remove what ended jobs have left on this node, until cancelled."""
@@ -339,6 +364,14 @@ async def find_in_store(store: LocalStore, name: str) -> JobReader:
     if run.kind != KIND:
         raise InvalidInput(f"run {run.run_id} is an {run.kind}, not a job; see `meshnode runs show {run.run_id}`")
     return JobReader.in_store(store, run.run_id)
+
+
+def _last_in(folder: str, store: Runs) -> str:
+    """Return the newest run of `exec` that has responses, preferring those of a folder."""
+    runs = [one for one in all_runs(store) if FOLDER_SETTING in one.settings]
+    if not (runs := [one for one in runs if one.settings[FOLDER_SETTING] == folder] or runs):
+        raise InvalidInput("`meshnode exec` has not run on this machine yet; leave out --reuse, or give it a run's id")
+    return next((one for one in runs if store.load_finished(one.run_id, limit=1)), runs[0]).run_id
 
 
 def _as_job(handle: RunHandle) -> JobHandle:

@@ -14,6 +14,14 @@ from meshnode.jobs.receipt import Receipt
 from meshnode.jobs.terms import JobTerms
 
 
+@dataclass(frozen=True)
+class UserShell:
+    """The variables of a command that runs in place, and the names that its `.env` files may add."""
+
+    variables: Mapping[str, str] = field(repr=False)
+    dotenv_names: frozenset[str] = frozenset()
+
+
 @dataclass(frozen=True, kw_only=True)
 class Attempt:
     """A job's identity and storage during one execution.
@@ -21,6 +29,7 @@ class Attempt:
     number: counts from 1. secrets: the submitter's variables, by name. folders: those whose paths differ between
     attempts, by name. notes: a private folder for the gateway to create. exact_replay: see `JobOptions`.
     flex_for_s: how long it may still wait for flex tiers; None without economy mode. receipt: the job's, to add to.
+    shell: set if the command runs in place. It then keeps its keys, gets its servers' errors, and never restarts.
     """
 
     run_id: str
@@ -39,6 +48,7 @@ class Attempt:
     terms: JobTerms = field(default_factory=JobTerms)
     flex_for_s: float | None = None
     receipt: Receipt = field(default_factory=Receipt)
+    shell: UserShell | None = None
 
 
 class ReplayReport(msgspec.Struct):

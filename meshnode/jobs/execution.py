@@ -9,13 +9,16 @@ which ends it.
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 import json
 import math
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Coroutine, Mapping
 from contextlib import AsyncExitStack, closing, suppress
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
+from typing import Any, TypeAlias
 
 import msgspec
 from msgspec.structs import replace
@@ -67,6 +70,8 @@ from meshnode.storage.runs import State
 FLUSH_S = 0.1
 EVALUATIONS_S = 1.0
 HEARTBEAT_S = 3.0  # a silent job also writes, and so learns that it is fenced
+
+Command: TypeAlias = Callable[[], Coroutine[Any, Any, Ending]]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -194,16 +199,8 @@ class Execution:
             results, self._has_started = await self._open_results(project), True
             storing = asyncio.create_task(results.store_until(self._has_command_ended))
             stack.push_async_callback(self._finish_results, results, storing)
-            attempt = Attempt(
-                run_id=self._run_id,
-                number=self._state.attempts,
-                seed=spec.seed,
-                secrets=secrets,
-                env=spec.env,
-                direct=spec.direct,
-                checkpoint_at=self._checkpoint_at,
-                store=self._writer.store,
-                writer=self._writer,
+            attempt = dataclasses.replace(
+                await self._attempt(secrets),
                 dotenv_names=await asyncio.to_thread(defined_names, self._dotenv_files(project)),
                 folders={
                     "root": self._workspace.root,
@@ -211,10 +208,6 @@ class Execution:
                     "tmp": self._workspace.temporary,
                 },
                 notes=self._workspace.root / "replay",
-                exact_replay=spec.exact_replay,
-                terms=await stored_terms(self._writer.store, self._run_id),
-                flex_for_s=spec.economy_for_s and spec.economy_for_s - self._state.seconds,
-                receipt=self._state.receipt,
             )
             gateway = self._gateway = await stack.enter_async_context(
                 open_attempt_gateway(site.models, site.mesh, attempt)
@@ -222,13 +215,40 @@ class Execution:
             self._log.hide(secrets_of(gateway.environment))
             keys = dict.fromkeys(project.key_names, gateway.environment[KEY_VARIABLE])
             launch = self._launch(environment, keys | secrets, gateway)
-            self._activity, self._state.is_running = "", True
-            self.shared = SharedAttempt(site.mesh, attempt, gateway, self._log)
-            with closing(self.shared), self._verdict.watching(self._state, gateway):
-                await self.shared.allow_sizing()
-                await self._store()  # before the first side effect
-                ending = await self._run_until_interrupted(launch, gateway)
-            self._has_succeeded = not ending.reason
+            command = partial(run_command, launch, self._log, lambda: not self._writer.is_lost)
+            ending = await self._run_watched(attempt, gateway, command)
+        await self._conclude(ending, gateway)
+
+    async def _attempt(self, secrets: Mapping[str, str]) -> Attempt:
+        spec = self._spec
+        return Attempt(
+            run_id=self._run_id,
+            number=self._state.attempts,
+            seed=spec.seed,
+            secrets=secrets,
+            env=spec.env,
+            direct=spec.direct,
+            checkpoint_at=self._checkpoint_at,
+            store=self._writer.store,
+            writer=self._writer,
+            exact_replay=spec.exact_replay,
+            terms=await stored_terms(self._writer.store, self._run_id),
+            flex_for_s=spec.economy_for_s and spec.economy_for_s - self._state.seconds,
+            receipt=self._state.receipt,
+        )
+
+    async def _run_watched(self, attempt: Attempt, gateway: AttemptGateway, command: Command) -> Ending:
+        self._activity, self._state.is_running = "", True
+        self.shared = SharedAttempt(self._site.mesh, attempt, gateway, self._log)
+        with closing(self.shared), self._verdict.watching(self._state, gateway):
+            await self.shared.allow_sizing()
+            await self._store()  # before the first side effect
+            ending = await self._run_until_interrupted(command, gateway)
+        self._has_succeeded = not ending.reason
+        return ending
+
+    async def _conclude(self, ending: Ending, gateway: AttemptGateway) -> None:
+        """Judge the attempt, once its gateway has closed. Raises AppError if it has failed."""
         ending = self._verdict.judge(self._state, ending)
         if not (ending.reason or gateway.report.recorded + gateway.report.requested + gateway.counts.failed):
             await self._warn_of_unseen_requests()
@@ -313,8 +333,8 @@ class Execution:
             ),
         )
 
-    async def _run_until_interrupted(self, launch: Launch, gateway: AttemptGateway) -> Ending:
-        command = asyncio.create_task(run_command(launch, self._log, lambda: not self._writer.is_lost))
+    async def _run_until_interrupted(self, run: Command, gateway: AttemptGateway) -> Ending:
+        command = asyncio.create_task(run())
         interruption = asyncio.create_task(gateway.interrupted())
         tasks: list[asyncio.Task[object]] = [command, interruption]
         try:
@@ -439,8 +459,8 @@ class Execution:
 
 
 _UNSEEN = (
-    "no model response was recorded, so the budget did not apply to any; if the job called a model, it bypassed the "
-    "gateway: programs in other languages must use OPENAI_BASE_URL or ANTHROPIC_BASE_URL"
+    "no model response was recorded, so the budget did not apply to any; if the command called a model, it bypassed "
+    "the gateway: programs in other languages must use OPENAI_BASE_URL or ANTHROPIC_BASE_URL"
 )
 _DIVERGED = (
     "warning: the script sends other requests than before, so it pays for them again; "

@@ -156,6 +156,10 @@ class JobRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
             raise InvalidInput(f"{self.script} is not among the job's files; if it is ignored, see {IGNORE_FILE}")
         if self.script is not None and self.script.endswith(".ipynb") and len(self.command) > 1:
             raise InvalidInput("a notebook takes no arguments; pass values with --env NAME=VALUE")
+        self.check_options()
+
+    def check_options(self) -> None:
+        """Check everything but the files."""
         if self.name is not None and not is_run_name(self.name):
             raise InvalidInput(f"{self.name!r} cannot name a run; use 1 to 64 letters, digits, '.', '_' or '-'")
         if self.budget_usd is not None:

@@ -49,9 +49,10 @@ def check_app_flags(connection: MeshConnection) -> None:
         raise click.BadParameter("needs an app to run here; add --app MODULE:ATTR", param_hint="--no-mesh")
 
 
-def no_mesh_option(flag: str) -> Callable[[C], C]:
-    """Add --no-mesh. flag: the one with which the command works without a mesh."""
-    return _option("--no-mesh", is_flag=True, help=f"With {flag}: do not join this machine's mesh, as when offline.")
+def no_mesh_option(flag: str = "") -> Callable[[C], C]:
+    """Add --no-mesh. flag: the one with which the command works without a mesh, if it needs one."""
+    start = f"With {flag}: do" if flag else "Do"
+    return _option("--no-mesh", is_flag=True, help=f"{start} not join this machine's mesh, as when offline.")
 
 
 def host_option(description: str, *former: str, multiple: bool = False) -> Callable[[C], C]:

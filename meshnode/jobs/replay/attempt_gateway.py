@@ -76,12 +76,13 @@ class AttemptGateway:
         self._codec = RowCodec(attempt.secrets, mesh.me.name)
         self._origin = Origin(run=attempt.run_id)
         self._terms = attempt.terms
+        self._may_restart = attempt.shell is None
         self._flights: dict[Flight, asyncio.Task[None]] = {}
         self._joinable: dict[bytes, dict[Flight, RequestKey]] = {}  # by request hash
         self._explaining: asyncio.Task[None] | None = None
         self._interruption = Interruption()
         self.interrupt = self._interruption.report
-        variables = JobVariables(attempt.secrets, attempt.env, attempt.dotenv_names, attempt.direct)
+        variables = JobVariables(attempt.secrets, attempt.env, attempt.dotenv_names, attempt.direct, attempt.shell)
         economy = Economy(attempt.flex_for_s, attempt.receipt, self._upstreams_of, self._interruption.is_stopping)
         self._sender = Sender(models, variables, self._interruption, self._may_spend, economy)
         listener = Listener(self._respond, models, variables, self._sender.offered, self._refuse, self._count_failure)
@@ -170,7 +171,10 @@ class AttemptGateway:
         try:
             return await flight.response()
         except asyncio.CancelledError:
-            if flight.failure is not None or self._writer.is_stalled or self._sender.waits(call.model):
+            is_held = flight.failure is not None or self._writer.is_stalled or self._sender.waits(call.model)
+            if is_held and not self._may_restart:
+                self._count_failure(Unreachable(self.waiting or "the command timed out during an outage"))
+            elif is_held:
                 # The client has timed out, so the script now has an error that a restart will undo.
                 self._interruption.report(Unreachable(self.waiting or "the script timed out during an outage"))
             raise
@@ -239,7 +243,7 @@ class AttemptGateway:
                 self._matcher.remember(key, index)
             else:
                 self._journal.release(key.digest, index)
-        elif flight.has_begun and self._journal.failures[key.digest] <= MAX_BROKEN_STREAMS:
+        elif flight.has_begun and self._may_restart and self._journal.failures[key.digest] <= MAX_BROKEN_STREAMS:
             self.counts.broken += 1
             self._note_error(error)
             self._interruption.report(Unreachable(f"a streamed response broke off: {error}"))

@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from contextvars import ContextVar
 from dataclasses import dataclass
-from typing import Any
+from functools import partial
+from typing import Any, TypeAlias
 from urllib.parse import quote, urlsplit
 
 import msgspec
@@ -21,10 +22,11 @@ from meshnode.gateway.http.request_body import receive_body
 from meshnode.gateway.http.server import HttpServer, listen
 from meshnode.jobs.replay import ollama_routes
 from meshnode.jobs.replay.flights import Flight
-from meshnode.jobs.replay.named_servers import NamedCall
+from meshnode.jobs.replay.named_servers import NamedCall, passed_through
 from meshnode.jobs.replay.redirects import Redirects, Target
 from meshnode.jobs.replay.server_checks import ServerChecks, is_vacant
 from meshnode.jobs.replay.vendor_routes import JobVariables, Route, VendorRoutes
+from meshnode.jobs.startup._meshnode_apis import recognize
 from meshnode.jobs.startup._meshnode_redirect import (
     CHECK_HEADER,
     GATEWAY_VARIABLE,
@@ -35,6 +37,7 @@ from meshnode.jobs.startup._meshnode_redirect import (
     is_catalog,
 )
 from meshnode.models.gateway_address import GatewayAddress
+from meshnode.models.http_client.client_settings import ClientSettings
 from meshnode.models.json_bodies import encode, fields_of
 from meshnode.models.request_types import Answer, Call, Form, Origin, with_changes
 from meshnode.models.service import Models
@@ -55,7 +58,13 @@ class Client:
     flight: Flight | None = None
     is_routed: bool = False
 
+    @property
+    def text_headers(self) -> dict[str, str]:
+        """The headers as strings."""
+        return {name.decode("latin-1"): value.decode("latin-1") for name, value in self.headers.items()}
 
+
+_Handler: TypeAlias = Callable[[bytes, Scope, ResponseWriter], Awaitable[None]]
 _client: ContextVar[Client] = ContextVar("job_client")
 
 
@@ -64,7 +73,8 @@ class _JobApp(ModelGateway):
 
     def __init__(self, listener: Listener, models: Models, address: str, key: str) -> None:
         super().__init__(listener, GatewayKeys(key))
-        self._redirects = Redirects(models, address, key)
+        self._redirects = Redirects(models, address, key, is_in_place=listener.is_in_place)
+        self._is_in_place = listener.is_in_place
         self._model_catalog = models.catalog
         self._on_unroutable = listener.on_unroutable
         self._checks = listener.checks
@@ -93,6 +103,9 @@ class _JobApp(ModelGateway):
     async def _route(
         self, scope: Scope, headers: Mapping[bytes, bytes], receive: Receive, writer: ResponseWriter
     ) -> None:
+        if url := _client.get().route.url:
+            await self._via_own_base(url, scope, receive, writer)
+            return
         if not _client.get().route.is_redirect:  # which takes the attempt's key in the path
             await super()._handle(scope, headers, receive, writer)
             return
@@ -105,11 +118,14 @@ class _JobApp(ModelGateway):
             holds = await (checks.may_send(target.url, target.model) if check is None else check(target.url))
             await writer.send_json(200 if holds else 403, b"{}")
             return
+        await self._receive(partial(self._redirected, target), scope, receive, writer)
+
+    async def _receive(self, handle: _Handler, scope: Scope, receive: Receive, writer: ResponseWriter) -> None:
         admission = self._limiter.admit()
         try:
             body = await receive_body(scope, receive, admission, MAX_BODY)
             try:
-                await self._redirected(target, body, scope, writer)
+                await handle(body, scope, writer)
             except Unreachable as error:
                 if writer.has_begun:
                     raise
@@ -118,15 +134,31 @@ class _JobApp(ModelGateway):
         finally:
             admission.release()
 
+    async def _via_own_base(self, url: str, scope: Scope, receive: Receive, writer: ResponseWriter) -> None:
+        """Serve a program without hooks, as if they had redirected its request. Other requests only pass through."""
+        target = Target(url, await is_vacant(url), ClientSettings.of_environment(url))
+
+        async def handle(body: bytes, scope: Scope, writer: ResponseWriter) -> None:
+            is_post = scope["method"] == "POST"
+            if is_post and recognize(url, urlsplit(url).path, body) is not None:
+                await self._redirected(target, body, scope, writer)
+            elif not is_post or await self._checks.may_send(url, ""):
+                headers = self._redirects.forwarded_headers(target, _client.get().text_headers)
+                async with passed_through(scope["method"], url, target.client, headers, body) as response:
+                    await writer.pass_on(response, client_of(scope))
+
+        await self._receive(handle, scope, receive, writer)
+
     async def _redirected(self, target: Target, body: bytes, scope: Scope, writer: ResponseWriter) -> None:
         client, connection = _client.get(), client_of(scope)
         if target.is_vacant and is_catalog(target.url):
+            if self._is_in_place and not self._redirects.self_hosted():  # a program may only be probing for Ollama
+                raise Unreachable(f"nothing listens at {urlsplit(target.url).netloc}")
             path = urlsplit(target.url).path
             await writer.pass_on(await ollama_routes.describe(path, body, self._redirects, self._model_catalog), None)
             return
-        headers = {name.decode("latin-1"): value.decode("latin-1") for name, value in client.headers.items()}
         try:
-            call = self._redirects.call_for(target, headers, body)
+            call = self._redirects.call_for(target, client.text_headers, body)
         except Unreachable as error:
             self._on_unroutable(error)
             raise
@@ -171,7 +203,7 @@ class Listener:
         refuse: Callable[[str], Awaitable[bool]],
         on_unroutable: Callable[[MeshError], None],
     ) -> None:
-        self.on_unroutable = on_unroutable
+        self.on_unroutable, self.is_in_place = on_unroutable, variables.shell is not None
         self._respond = respond
         self._models = models
         key, listener = new_key(), listen("127.0.0.1", 0)

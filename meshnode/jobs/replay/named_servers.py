@@ -7,7 +7,8 @@ from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from contextlib import aclosing, asynccontextmanager
 from functools import partial
 from typing import Any
 from urllib.parse import urlsplit
@@ -107,6 +108,19 @@ class NamedServers:
         return self._pools[key].forward(
             target, encode({**call.fields, **changes}) if changes else call.body, call.headers
         )
+
+
+@asynccontextmanager
+async def passed_through(
+    method: str, url: str, client: ClientSettings, headers: Mapping[str, str], body: bytes
+) -> AsyncIterator[Answer]:
+    """Send a request that is not for a model, and yield its response. Raises MeshError."""
+    parts = urlsplit(url)
+    origin = f"{parts.scheme}://{parts.netloc}"
+    async with aclosing(HttpConnectionPool(origin, {}, connect_timeout_s=CONNECT_TIMEOUT_S, client=client)) as pool:
+        reply = await pool.forward(url[len(origin) :], body, headers, method=method)
+        passed = {name: value for name, value in reply.headers.items() if name not in _NOT_PASSED}
+        yield Answer(reply.status, reply.body, chunks=reply.stream, headers=passed)
 
 
 class _NamedEndpoint:

@@ -3,6 +3,7 @@
 | its URL | destination |
 |---|---|
 | a vendor's own, with the attempt's key in place of a real one | the mesh's model of that vendor |
+| the same with any key, under `meshnode exec` | the mesh's model, if it has that one |
 | on loopback, with no server there but the mesh's own | the mesh's self-hosted model of that name |
 | any other | that URL, with the script's own credential |
 """
@@ -16,8 +17,9 @@ from urllib.parse import parse_qsl, urlencode, urlsplit
 
 import msgspec
 
-from meshnode.core.config.vendors import VENDORS
+from meshnode.core.config.vendors import MESH_KEY_PREFIX, VENDORS, vendor_of
 from meshnode.core.decode_errors import UNDECODABLE
+from meshnode.core.text.redaction import register_secret
 from meshnode.errors import InvalidInput, Unreachable
 from meshnode.jobs.replay.named_servers import NamedCall
 from meshnode.jobs.startup._meshnode_apis import ModelRequest, recognize
@@ -50,6 +52,7 @@ _CONNECTION_HEADERS = frozenset(
 )
 _SIGNATURE = re.compile(r"signature|digest|sha256|md5", re.I)
 _SECRET_PARAMETER = re.compile(r"key|token|sig|secret|auth|credential|password|^code$|^x-amz-", re.I)
+_CREDENTIAL = re.compile(r"^authorization$|^key$|api[-_]?key$|token$", re.I)
 _NO_KEY = "no-key-was-given-to-this-job"
 
 
@@ -91,9 +94,10 @@ class Target(msgspec.Struct, frozen=True):
 
 
 class Redirects:
-    """Turns redirected requests into calls. address, key: the gateway's."""
+    """Turns redirected requests into calls. address, key: the gateway's. is_in_place: see `Attempt.shell`."""
 
-    def __init__(self, models: Models, address: str, key: str) -> None:
+    def __init__(self, models: Models, address: str, key: str, *, is_in_place: bool = False) -> None:
+        self._is_in_place = is_in_place
         self._address = address
         self._models = models
         self._key = key
@@ -116,20 +120,44 @@ class Redirects:
         if (request := recognize(target.url, url.path, body)) is None:
             raise InvalidInput("this route takes only model requests; send others to their own server")
         lacks_key = self._key in target.url or any(self._key in value for value in headers.values())
-        if lacks_key and url.scheme == "https" and (prefix := VENDOR_HOSTS.get(url.netloc)) is not None:
+        prefix = VENDOR_HOSTS.get(url.netloc) if url.scheme == "https" else None
+        if self._is_in_place:
+            keys = _credentials(target.url, headers)
+            register_secret(*keys)  # a server's error may quote one
+            if any(key.startswith(MESH_KEY_PREFIX) and key != self._key for key in keys):
+                prefix = ""  # the URL is a node's gateway, where the request would be charged a second time
+        if prefix is not None and (lacks_key or (self._is_in_place and self._is_offered(prefix + request.model))):
             call = _mesh_call(request, prefix + request.model, url.path, headers, body)
         elif is_loopback(url.hostname or "") and (name := self._local_model(target, request.model)) is not None:
             call = _mesh_call(request, name, url.path, headers, body)
             call = call and with_changes(call, is_local=True)
         else:
             call = None
-        if call is None and target.is_vacant:
+        if call is None and target.is_vacant and not self._is_in_place:
             names = ", ".join(sorted(self.self_hosted())[:20]) or "none"
             raise Unreachable(
                 f"nothing listens at {url.netloc} on the job's host, and the mesh has no self-hosted model "
                 f"{request.model!r} for this API (it has: {names}); offer it on any host"
             )
         return call or self._named_call(target, request, headers, body, lacks_key=lacks_key)
+
+    def forwarded_headers(self, target: Target, headers: Mapping[str, str]) -> dict[str, str]:
+        """Return a request's headers for its own server."""
+        url, authorization = urlsplit(target.url), headers.get("authorization", "").lower()
+        dropped = set(_CONNECTION_HEADERS)
+        if "accept-encoding" not in authorization:  # unless it is signed, since the gateway reads the response
+            dropped.add("accept-encoding")
+        if headers.get("host") in (url.netloc.rpartition("@")[2], self._address):
+            dropped.add("host")
+        return {
+            name: value.replace(self._key, _NO_KEY)
+            for name, value in headers.items()
+            if name not in dropped and not name.startswith("x-meshnode-")
+        }
+
+    def _is_offered(self, model: str) -> bool:
+        offered, vendor = {offer.model for _, offer in self._models.offers()}, vendor_of(model)
+        return model in offered or (vendor is not None and vendor.wildcard in offered)
 
     def _local_model(self, target: Target, model: str) -> str | None:
         if target.is_vacant:
@@ -147,16 +175,7 @@ class Redirects:
         self, target: Target, request: ModelRequest, headers: Mapping[str, str], body: bytes, *, lacks_key: bool
     ) -> NamedCall:
         url, authorization = urlsplit(target.url), headers.get("authorization", "").lower()
-        dropped = set(_CONNECTION_HEADERS)
-        if "accept-encoding" not in authorization:  # unless it is signed, since the gateway reads the response
-            dropped.add("accept-encoding")
-        if headers.get("host") in (url.netloc.rpartition("@")[2], self._address):
-            dropped.add("host")
-        passed = {
-            name: value.replace(self._key, _NO_KEY)
-            for name, value in headers.items()
-            if name not in dropped and not name.startswith("x-meshnode-")
-        }
+        passed = self.forwarded_headers(target, headers)
         has_plain_key = authorization.partition(" ")[0] in ("", "bearer", "basic")
         form: Any = request.api.form
         return NamedCall(
@@ -171,6 +190,11 @@ class Redirects:
             is_signed=not has_plain_key or _SIGNATURE.search(" ".join([*passed, url.query])) is not None,
             lacks_key=lacks_key,
         )
+
+
+def _credentials(url: str, headers: Mapping[str, str]) -> list[str]:
+    pairs = [*headers.items(), *parse_qsl(urlsplit(url).query)]
+    return [value.rpartition(" ")[2] for name, value in pairs if _CREDENTIAL.search(name)]
 
 
 def _mesh_call(request: ModelRequest, model: str, path: str, headers: Mapping[str, str], body: bytes) -> Call | None:

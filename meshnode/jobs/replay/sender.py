@@ -70,6 +70,7 @@ class Sender:
         economy: Economy,
     ) -> None:
         self._economy = economy
+        self._is_in_place = variables.shell is not None
         self._may_spend = may_spend
         self._models = models
         self._own_models = models.with_keys(variables.provider_variables)
@@ -142,8 +143,11 @@ class Sender:
                 not is_known or (is_local and verdict is Verdict.UNREACHED)
             ):
                 remedy = Remedy.DELIVER
+            if self._is_in_place and verdict is not Verdict.BUDGET:
+                remedy = Remedy.DELIVER  # it retries, or gives up, as it does without meshnode
             if is_rejected and call.lacks_key:
-                advice = "the mesh's keys never go to a URL that a script names; pass your own with --secret NAME"
+                own = "export your own, or add --no-mesh" if self._is_in_place else "pass your own with --secret NAME"
+                advice = f"the mesh's keys never go to a URL that a script names; {own}"
                 outcome = Refused("unauthorized", f"{call.origin_url} needs an API key: {advice}")
         elif is_own and is_rejected:
             outcome = Refused("unauthorized", f"the provider rejected the key given with --secret: {error}")

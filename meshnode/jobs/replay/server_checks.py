@@ -55,7 +55,8 @@ class ServerChecks:
         self._refuse = refuse
         self._bases: set[tuple[str, str]] = set()
         configured = (server.base for one in models.own.values() for server in one.settings.servers())
-        for base in filter(None, (*configured, *(one.base(variables.provider_variables) for one in VENDORS.values()))):
+        given = variables.provider_variables if variables.shell is None else variables.shell.variables
+        for base in filter(None, (*configured, *(one.base(given) for one in VENDORS.values()))):
             with suppress(ValueError):
                 self.note_model_server(base)
 
@@ -87,7 +88,7 @@ class ServerChecks:
             return True
         return not await self._refuse(
             f"a budget applies but the cost of POST {host}{path} is unknown, so it was not sent; "
-            f"to allow it outside the budget, submit again with --reuse and --direct {host}{path}"
+            f"to allow it outside the budget, start it again with --reuse and --direct {host}{path}"
         )
 
 

@@ -19,6 +19,7 @@ from typing import Any
 from _meshnode_callers import current  # type: ignore[import-not-found] # top-level in a job
 from _meshnode_hooks import when_imported, wrap  # type: ignore[import-not-found] # top-level in a job
 from _meshnode_notes import FOLDER, note, recorded  # type: ignore[import-not-found] # top-level in a job
+from _meshnode_shell import for_child  # type: ignore[import-not-found] # top-level in a job
 
 SEED = "_MESHNODE_JOB_SEED"
 PROCESS = "_MESHNODE_JOB_PROCESS"  # this process's path in the job's process tree
@@ -123,7 +124,8 @@ def _popen(init: Callable[..., None], process: Any, *args: Any, **options: Any) 
         ours = {name: value for name, value in os.environ.items() if name.startswith("_MESHNODE_JOB")}
         own = os.fsdecode(environment.get("PYTHONPATH", ""))
         path = os.pathsep.join(dict.fromkeys([os.path.dirname(__file__), *(own.split(os.pathsep) if own else ())]))
-        options["env"] = {**ours, **environment, "PYTHONPATH": path, PROCESS: _next_name("process")}
+        added = {**for_child(environment), "PYTHONPATH": path, PROCESS: _next_name("process")}
+        options["env"] = {**ours, **environment, **added}
     init(process, *args, **options)
 
 

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import os
 import ssl
+from urllib.parse import urlsplit
+from urllib.request import getproxies, proxy_bypass
 
 import msgspec
 
@@ -18,6 +21,15 @@ class ClientSettings(msgspec.Struct, frozen=True, kw_only=True):
     verifies: bool = True
     authorities: tuple[tuple[str | None, str | None, str | None], ...] = ()
     certificate: tuple[str, str | None, str | None] | None = None
+
+    @classmethod
+    def of_environment(cls, url: str) -> ClientSettings:
+        """Return the settings with which a client that follows the usual variables would reach a URL."""
+        parts, proxies = urlsplit(url), getproxies()
+        proxy = None if proxy_bypass(parts.netloc) else proxies.get(parts.scheme) or proxies.get("all")
+        files = [os.environ.get(name) for name in ("NODE_EXTRA_CA_CERTS", "CURL_CA_BUNDLE")]
+        own = [(file, None, None) for file in files if file and os.path.isfile(file)]
+        return cls(proxy=proxy, authorities=((*ssl.get_default_verify_paths()[:2], None), *own))
 
     def tls_context(self) -> ssl.SSLContext:
         """Return an equivalent context. Blocks. Raises OSError."""

@@ -60,7 +60,7 @@ def _unpriced(name: str) -> str:
 
 def price_advice(name: str) -> str:
     """Return how a job's user supplies a model's price."""
-    return f"give `submit` or `runs resume` its USD per million tokens with --price {name}=INPUT,OUTPUT"
+    return f"give `exec`, `submit` or `runs resume` its USD per million tokens with --price {name}=INPUT,OUTPUT"
 
 
 class _UnknownPrice(InvalidInput):

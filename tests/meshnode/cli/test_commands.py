@@ -342,7 +342,7 @@ async def test_help_lists_every_command(meshnode: CommandLine) -> None:
     assert outcome.code == 0
     everyday = re.findall(r"^  ([a-z]+) ", outcome.out, re.MULTILINE)
     assert {"submit", "eval", "members", "doctor"} <= set(everyday)
-    assert len(everyday) <= 15
+    assert len(everyday) <= 20
     assert "meshnode --help-all" in outcome.out
     assert re.findall(r"^  ([a-z]+) ", (await meshnode.run("--help-all")).out, re.MULTILINE) == list(COMMANDS)
     assert (await meshnode.run()).code == 2

@@ -1,0 +1,121 @@
+"""exec: run any command where it is, with a budget, recording and replay."""
+
+from __future__ import annotations
+
+import gc
+import os
+import shlex
+import signal
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from meshnode.cli.common.options import budget_option, price_option
+from meshnode.cli.common.output import print_status
+from meshnode.cli.connection.flags import mesh_options, no_mesh_option
+from meshnode.cli.connection.mesh_connection import MeshConnection
+from meshnode.core.text.money import dollars
+from meshnode.errors import BudgetUsedUp, MeshError
+
+if TYPE_CHECKING:
+    from meshnode.evaluation.results import Spent
+    from meshnode.jobs.reader import JobResult
+    from meshnode.node import Node
+
+_REPEATED_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGPIPE)  # the others may dump core
+
+
+@click.command("exec", context_settings={"allow_interspersed_args": False})
+@click.argument("words", nargs=-1, required=True, type=click.UNPROCESSED, metavar="-- COMMAND [ARGS]...")
+@budget_option(description="Stop the command when its new model requests have cost this much.")
+@click.option("--reuse", metavar="RUN", help="Replay this run's responses for free; `last` is this folder's latest.")
+@click.option("--name", metavar="NAME", help="A name for the run, to use instead of its id.")
+@price_option
+@click.option(
+    "--direct", metavar="SERVER", multiple=True, help="Leave requests to this server or route out of budget and replay."
+)
+@click.option("--exact-replay", is_flag=True, help="Replay only if a request's times and random ids match too.")
+@click.option("--economy", is_flag=True, help="Pay less and wait longer: use flex tiers and prompt caches.")
+@no_mesh_option()
+@mesh_options
+def exec_command(words: tuple[str, ...], node: MeshConnection, **options: Any) -> None:
+    """Run any command here, with a budget and replay.
+
+    It keeps its folder, variables, keys, terminal and exit code. Its model responses are recorded, and --reuse gets
+    them back for free. No node is needed; if this machine has a mesh, its models and limits apply.
+    """
+    with _quick_imports():
+        import meshnode.storage.sql_copies  # noqa: F401 - the node would import it a moment later
+        from meshnode.cli.connection.temporary_node import run_on_temporary_node
+        from meshnode.evaluation.spending import spent_on
+        from meshnode.jobs.local_command import LocalCommand
+
+    command = LocalCommand(words)
+
+    async def execute(temporary: Node) -> tuple[JobResult, Spent | None, MeshError | None]:
+        job, error = await temporary.jobs.run_in_place(command, options, _say)
+        return await job.result(), await spent_on(temporary.mesh, job.run_id), error
+
+    result, spent, error = run_on_temporary_node(node.optional_mesh_config(use_local_nodes=True), execute)
+    _report(result, spent, options["budget_usd"])
+    if command.ending is None:
+        _say(f"error: the command was stopped: {error}")
+        _print_continuation(result, error, words, options, node)
+    elif error is not None and (result.totals.failed or command.ending.code in (126, 127)):
+        _say(f"error: {error}")
+    if command.signal in _REPEATED_SIGNALS:  # so that a calling shell reacts as it would without meshnode
+        signal.signal(command.signal, signal.SIG_DFL)
+        os.kill(os.getpid(), command.signal)
+    click.get_current_context().exit(1 if command.ending is None else command.ending.code)
+
+
+@contextmanager
+def _quick_imports() -> Iterator[None]:
+    """Spare the garbage collector the objects of modules, which all stay. It takes a fifth of their import time."""
+    gc.disable()
+    try:
+        yield
+    finally:
+        gc.freeze()
+        gc.enable()
+
+
+def _say(line: str) -> None:
+    print_status(f"meshnode: {line}")
+
+
+def _report(result: JobResult, spent: Spent | None, budget_usd: float | None) -> None:
+    replay, totals = result.replay, result.totals
+    for line in filter(None, (result.warning, *replay.difference.split("\n")[:1])):
+        _say(f"warning: {line}")
+    for line in replay.difference.split("\n")[1:]:
+        _say(line)
+    if totals.failed and totals.succeeded:
+        _say(f"warning: {totals.failed:,} model requests failed; the first: {totals.first_error}")
+    replayed = f", {replay.replayed:,} of {replay.recorded:,} replayed" if replay.recorded else ""
+    masked = f" ({replay.masked:,} with another time or id)" if replay.masked else ""
+    cost = dollars(spent.usd if spent else 0.0)
+    cost += f" (plus {dollars(spent.unconfirmed_usd)} unconfirmed)" if spent and spent.unconfirmed_usd else ""
+    limit = "with no budget" if budget_usd is None else f"of {dollars(budget_usd)}"
+    new = f"{replay.requested:,} new response{'s' * (replay.requested != 1)}"
+    _say(f"run {result.run}: {new}{replayed}{masked}; spent {cost} {limit}")
+
+
+def _print_continuation(
+    result: JobResult, error: MeshError | None, words: Sequence[str], options: dict[str, Any], node: MeshConnection
+) -> None:
+    """Print the command that continues a run. Its --reuse keeps the prices."""
+    budget, how = options["budget_usd"], "with the same budget for new requests"
+    if isinstance(error, BudgetUsedUp) and error.run_id == result.run and not result.replay.requested:
+        budget, how = 2 * budget, "with twice the budget, since this one covered no request"
+    elif result.needs_option:
+        how = "once you add the option that the error names"
+    flags = [] if budget is None else ["--budget-usd", f"{budget:.9f}".rstrip("0").rstrip(".")]
+    flags += [word for server in options["direct"] for word in ("--direct", server)]
+    flags += ["--name", options["name"]] if options["name"] else []
+    switches = {"--exact-replay": options["exact_replay"], "--economy": options["economy"], "--no-mesh": node.no_mesh}
+    flags += ["--reuse", result.run, *(flag for flag, is_set in switches.items() if is_set), *node.flags()]
+    _say(f"this replays its responses for free, and continues{'' if budget is None else f' {how}'}:")
+    print_status(shlex.join(["meshnode", "exec", *flags, "--", *words]))

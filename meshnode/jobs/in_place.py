@@ -1,0 +1,111 @@
+"""The only attempt of `meshnode exec`: a job without files, packages or a log, whose command runs where it is."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import re
+import tempfile
+import time
+from collections.abc import Callable, Sequence
+from contextlib import AsyncExitStack
+from dataclasses import replace
+from itertools import takewhile
+from pathlib import Path
+
+from meshnode.core.text.redaction import hide_in_text
+from meshnode.detached.copy_writer import CopyWriter
+from meshnode.detached.messages import LiveProgress
+from meshnode.errors import StorageError
+from meshnode.jobs.attempt import UserShell
+from meshnode.jobs.execution import Execution, Site
+from meshnode.jobs.local_command import LocalCommand
+from meshnode.jobs.replay.attempt_gateway import AttemptGateway, open_attempt_gateway
+from meshnode.jobs.startup._meshnode_evaluations import FILE as EVALUATIONS_VARIABLE
+from meshnode.jobs.unseen_connections import UnseenConnections
+from meshnode.jobs.workspace import FOLDER_VARIABLE, JOB_VARIABLE, SEED_VARIABLE, STARTUP
+from meshnode.shipping.dotenv_files import defined_names, is_dotenv
+
+FOLDER_SETTING = "folder"  # of the run: where its command ran
+WATCH_S = 0.2
+MAX_TITLE_WORDS = 5
+_PLAIN_WORD = re.compile(r"-m|[\w./][\w./+-]{0,79}")
+
+
+def title_of(words: Sequence[str]) -> list[str]:
+    """Return the words that name a command. Its options and values are not stored, because any may be a key."""
+    named = [words[0], *takewhile(_PLAIN_WORD.fullmatch, words[1:MAX_TITLE_WORDS])]
+    ends = (at for at, word in enumerate(named) if at and (os.path.isfile(word) or named[at - 1] == "-m"))
+    named = named[: next(ends, 2) + 1]
+    shown = [hide_in_text(word.encode(errors="replace").decode()) for word in named]
+    return [*shown, "..."] if len(named) < len(words) else shown
+
+
+class InPlaceExecution(Execution):
+    """notify: shows a line to the user while the command runs."""
+
+    def __init__(
+        self, command: LocalCommand, notify: Callable[[str], None], site: Site, run_id: str, writer: CopyWriter
+    ) -> None:
+        super().__init__(site, run_id, writer, LiveProgress())
+        self._command = command
+        self._notify = notify
+
+    async def _work(self) -> None:
+        shell = UserShell(self._command.variables, await asyncio.to_thread(_dotenv_names, self._command.words))
+        async with AsyncExitStack() as stack:
+            try:
+                private = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="meshnode-exec-")))
+                self._evaluations.create(private / "evaluations.jsonl")
+            except OSError as error:
+                raise StorageError(f"cannot create a temporary folder: {error.strerror}; check TMPDIR") from None
+            attempt = replace(await self._attempt({}), notes=private / "replay", shell=shell)
+            gateway = self._gateway = await stack.enter_async_context(
+                open_attempt_gateway(self._site.models, self._site.mesh, attempt)
+            )
+            variables = self._variables(gateway) | {EVALUATIONS_VARIABLE: str(private / "evaluations.jsonl")}
+            unseen = UnseenConnections(int(gateway.server.address.rpartition(":")[2]))
+            stack.callback(asyncio.create_task(self._watch(gateway, unseen)).cancel)
+            stack.callback(lambda: setattr(self._state, "warning", unseen.describe()))
+            ending = await self._run_watched(attempt, gateway, lambda: self._command.run(variables))
+            if gateway.has_requests:
+                self._notify("recording the responses that are still on their way; Ctrl-C gives them up")
+        await self._conclude(ending, gateway)
+
+    def _variables(self, gateway: AttemptGateway) -> dict[str, str]:
+        own, seed = self._command.variables, str(self._spec.seed)
+        return {
+            "PYTHONHASHSEED": seed,
+            **own,
+            **self._site.mesh_variables(),
+            SEED_VARIABLE: seed,
+            JOB_VARIABLE: self._run_id,
+            FOLDER_VARIABLE: os.getcwd(),
+            "PYTHONPATH": os.pathsep.join(filter(None, (str(STARTUP), own.get("PYTHONPATH")))),
+            **gateway.environment,
+        }
+
+    async def _watch(self, gateway: AttemptGateway, unseen: UnseenConnections) -> None:
+        """Sample connections, with at most 1 % of a core, and report why requests are held."""
+        reason, took_s = None, 0.0
+        while True:
+            await asyncio.sleep(min(5.0, max(WATCH_S, 100 * took_s)))
+            took_s = await asyncio.to_thread(_cpu_time_of, unseen.sample)
+            if (waiting := gateway.waiting) and not reason:
+                self._notify(waiting)
+            reason = waiting
+
+
+def _cpu_time_of(work: Callable[[], None]) -> float:
+    began = time.thread_time()
+    work()
+    return time.thread_time() - began
+
+
+def _dotenv_names(words: Sequence[str]) -> frozenset[str]:
+    """Return the variables of the `.env` files that the command may load: above it, beside it, or named by it."""
+    named = [Path(path) for word in words if os.path.isfile(path := word.rpartition("=")[2])]
+    starts = [Path.cwd(), *(one.absolute().parent for one in named)]
+    folders = {folder for start in starts for folder in (start, *start.parents)}
+    files = [*(file for folder in folders for file in folder.glob(".env*")), *named]
+    return defined_names(one for one in files if is_dotenv(one.name) and os.access(one, os.R_OK) and one.is_file())

@@ -1,0 +1,223 @@
+"""`meshnode exec` runs a command as its user would, and adds a budget, recording and replay."""
+
+import http.server
+import json
+import os
+import pty
+import select
+import shlex
+import signal
+import subprocess
+import sys
+import threading
+import time
+from pathlib import Path
+
+import psutil
+import pytest
+
+KEY = "my-own-key-7f3a9c1b"
+ASK = """
+import json, os, sys, urllib.error, urllib.request
+def ask(text, base=None, key=None):
+    body = {"model": "gpt-4o", "messages": [{"role": "user", "content": text}], "max_tokens": 100}
+    headers = {"content-type": "application/json", "authorization": "Bearer " + (key or os.environ["OPENAI_API_KEY"])}
+    url = (base or os.environ.get("OPENAI_BASE_URL", "https://api.openai.com/v1")) + "/chat/completions"
+    reply = urllib.request.urlopen(urllib.request.Request(url, json.dumps(body).encode(), headers))
+    return json.load(reply)["choices"][0]["message"]["content"]
+"""
+
+
+class Vendor(http.server.BaseHTTPRequestHandler):
+    """Charges about a tenth of a cent for a request. It rejects one that says "reject", and quotes the key."""
+
+    def do_GET(self):
+        self.server.keys.append(self.headers["authorization"])
+        self.respond(200, {"data": [], "path": self.path})
+
+    def do_POST(self):
+        request = json.loads(self.rfile.read(int(self.headers["content-length"])))
+        self.server.keys.append(self.headers["authorization"])
+        if "reject" in str(request):
+            self.respond(
+                429 if "busy" in str(request) else 401, {"error": {"message": self.headers["authorization"][7:]}}
+            )
+            return
+        choice = {"index": 0, "finish_reason": "stop", "message": {"content": f"answer {len(self.server.keys)}"}}
+        self.respond(
+            200, {"model": "gpt-4o", "choices": [choice], "usage": {"prompt_tokens": 1, "completion_tokens": 100}}
+        )
+
+    def respond(self, status, body):
+        self.send_response(status)
+        self.send_header("content-type", "application/json")
+        self.send_header("content-length", str(len(data := json.dumps(body).encode())))
+        self.end_headers()
+        self.wfile.write(data)
+
+    def log_message(self, *_):
+        pass
+
+
+class User:
+    def __init__(self, folder, vendor):
+        self.home, self.folder, self.vendor = folder / "home", folder / "project", vendor
+        self.home.mkdir(), self.folder.mkdir()
+        self.base = f"http://127.0.0.1:{vendor.server_port}/v1"
+        self.shell = {
+            "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
+            "HOME": str(self.home),
+            "LANG": "C.UTF-8",
+        }
+        self.exported = {"OPENAI_BASE_URL": self.base, "OPENAI_API_KEY": KEY}
+
+    def script(self, text):
+        (self.folder / "script.py").write_text(ASK + text)
+
+    def start(self, line, variables=None, **options):
+        shell = self.shell | (self.exported if variables is None else variables)
+        options = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.PIPE} | options
+        return subprocess.Popen(
+            shlex.split(line), env=shell, cwd=self.folder, text=True, start_new_session=True, **options
+        )
+
+    def run(self, line, variables=None, stdin=""):
+        process = self.start(line, variables)
+        out, err = process.communicate(stdin, timeout=120)
+        return subprocess.CompletedProcess(line, process.returncode, out, err)
+
+    def stored(self):
+        return b"".join(file.read_bytes() for file in self.home.rglob("*") if file.is_file())
+
+
+@pytest.fixture
+def user(tmp_path):
+    with http.server.ThreadingHTTPServer(("127.0.0.1", 0), Vendor) as vendor:
+        vendor.keys = []
+        threading.Thread(target=vendor.serve_forever, daemon=True).start()
+        yield User(tmp_path, vendor)
+        vendor.shutdown()
+
+
+def test_a_command_keeps_its_surroundings_and_nothing_of_them_is_stored(user):
+    user.script("""
+print(os.getcwd(), os.environ["OPENAI_BASE_URL"], os.environ["SETTING"], input(), ask("one"), sys.argv[1:])
+sys.exit(7)
+""")
+    variables = user.exported | {"SETTING": "a-value-of-mine"}
+    done = user.run("meshnode exec --budget-usd 1 -- python script.py --token an-argument", variables, stdin="typed\n")
+    assert done.stdout == f"{user.folder} {user.base} a-value-of-mine typed answer 1 ['--token', 'an-argument']\n"
+    assert (done.returncode, user.vendor.keys) == (7, [f"Bearer {KEY}"])
+    assert done.stderr.endswith(": 1 new response; spent 0.001 USD of 1.00 USD\n")
+    assert os.listdir(user.folder) == ["script.py"]
+    assert b"answer 1" in (stored := user.stored())
+    assert not [one for one in (KEY, "a-value-of-mine", "an-argument", "urllib.error") if one.encode() in stored]
+
+
+@pytest.mark.slow
+def test_a_command_stops_at_its_budget_and_the_printed_one_continues_it(user):
+    user.script("print([ask(str(number)) for number in range(5)])")
+    stopped = user.run("meshnode exec --budget-usd 0.0035 -- python script.py")
+    assert (stopped.returncode, stopped.stdout, len(user.vendor.keys)) == (1, "", 3)
+    done = user.run(stopped.stderr.splitlines()[-1])
+    assert (done.returncode, done.stdout) == (0, f"{[f'answer {number}' for number in range(1, 6)]}\n")
+    user.run("meshnode exec -- true")
+    again = user.run("meshnode exec --budget-usd 0.000001 --reuse last -- python script.py")
+    assert (again.stdout, len(user.vendor.keys)) == (done.stdout, 5)
+    too_small = user.run("meshnode exec --budget-usd 0.00001 -- python script.py")
+    assert too_small.stderr.splitlines()[-1].startswith("meshnode exec --budget-usd 0.00002 --reuse ")
+
+
+@pytest.mark.slow
+def test_a_key_from_the_commands_own_settings_is_used_and_errors_arrive_unchanged(user):
+    user.script(f"""
+os.environ.setdefault("OPENAI_BASE_URL", {user.base!r})  # as `load_dotenv()` does
+os.environ.setdefault("OPENAI_API_KEY", {KEY!r})
+print(ask("one"))
+for text in ("reject", "reject as busy"):
+    try:
+        ask(text)
+    except urllib.error.HTTPError as error:
+        print(error.code)
+""")
+    for variables, number in (({}, 1), ({"OPENAI_API_KEY": KEY}, 4)):
+        done = user.run("meshnode exec --budget-usd 1 -- python script.py", variables)
+        assert (done.returncode, done.stdout) == (0, f"answer {number}\n401\n429\n")
+        assert "2 model requests failed" in done.stderr
+    assert set(user.vendor.keys) == {f"Bearer {KEY}"}
+    assert KEY.encode() not in user.stored()
+
+
+@pytest.mark.slow
+def test_a_program_without_hooks_is_served_through_its_variable_or_named(user):
+    user.script(f"""
+import socket, time
+models = urllib.request.Request(os.environ["OPENAI_BASE_URL"] + "/models?limit=1", headers={{"authorization": "mine"}})
+print(json.load(urllib.request.urlopen(models))["path"], ask("one"))
+with socket.create_connection(("127.0.0.1", {user.vendor.server_port})):
+    time.sleep(6 * (len(sys.argv) > 1))
+""")
+    first = user.run("meshnode exec --budget-usd 1 -- python -I script.py waits")
+    assert (first.stdout, user.vendor.keys) == ("/v1/models?limit=1 answer 2\n", ["mine", f"Bearer {KEY}"])
+    assert f"to 127.0.0.1:{user.vendor.server_port}" in first.stderr
+    child = "import subprocess; subprocess.run(['python', '-I', 'script.py'])"
+    assert user.run(f'meshnode exec --reuse last -- python -c "{child}"').stdout == first.stdout
+
+
+@pytest.mark.slow
+def test_the_models_of_a_mesh_need_no_key_and_other_servers_get_the_commands_own(user):
+    node = user.start(
+        "meshnode up --foreground --port 0 --provider openai", user.exported | {"OPENAI_API_KEY": "of-the-mesh"}
+    )
+    try:
+        while "openai/*" not in user.run("meshnode models", {}).stdout:
+            assert node.poll() is None, node.communicate()
+        user.script(f"print(ask('one'), ask('two', key={KEY!r}), ask('three', {user.base!r}, {KEY!r}))")
+        done = user.run("meshnode exec --budget-usd 1 -- python script.py", {})
+        assert done.returncode == 0, done.stderr
+        assert user.vendor.keys[-3:] == ["Bearer of-the-mesh"] * 2 + [f"Bearer {KEY}"]
+    finally:
+        node.terminate()
+        node.communicate()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGKILL])
+def test_a_signal_ends_the_command_and_then_meshnode(user, number):
+    process = user.start("meshnode exec -- sh -c 'echo $$; exec sleep 100'")
+    command = psutil.Process(int(process.stdout.readline()))
+    process.send_signal(number)
+    assert "Traceback" not in process.communicate(timeout=60)[1]
+    assert process.returncode == -number
+    assert not command.is_running() or command.status() == psutil.STATUS_ZOMBIE
+
+
+@pytest.mark.slow
+def test_an_interactive_command_has_the_terminal_and_handles_ctrl_c_once(user):
+    user.script("""
+import time
+try:
+    input(f"terminal: {sys.stdout.isatty()}? ")
+except KeyboardInterrupt:
+    time.sleep(0.5)
+    print("got", input("again? "), ask("one"))
+""")
+    ours, theirs = pty.openpty()
+    line = "setsid --ctty --wait meshnode exec -- python script.py"
+    process, seen = user.start(line, stdin=theirs, stdout=theirs, stderr=theirs), b""
+    for prompt, typed in ((b"terminal: True? ", b"\x03"), (b"again? ", b"yes\n"), (b"got yes answer 1", b"")):
+        while prompt not in seen:
+            assert select.select([ours], [], [], 60)[0], seen
+            seen += os.read(ours, 1000)
+        time.sleep(0.5)
+        os.write(ours, typed)
+    assert process.wait(60) == 0
+    os.close(ours), os.close(theirs)
+
+
+@pytest.mark.slow
+def test_a_command_that_cannot_start_fails_as_in_a_shell(user):
+    user.script("")
+    done = user.run("meshnode exec -- ./script.py")
+    assert (done.returncode, "as in `python SCRIPT`" in done.stderr) == (126, True)
+    assert user.run("meshnode exec -- no-such-program").returncode == 127
