@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -16,10 +16,14 @@ from meshnode.jobs.terms import JobTerms
 
 @dataclass(frozen=True)
 class UserShell:
-    """The variables of a command that runs in place, and the names that its `.env` files may add."""
+    """The variables of a command that runs in place, and the names that its `.env` files may add.
+
+    notify: shows a line to its user.
+    """
 
     variables: Mapping[str, str] = field(repr=False)
-    dotenv_names: frozenset[str] = frozenset()
+    dotenv_names: frozenset[str]
+    notify: Callable[[str], None]
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -52,7 +52,8 @@ class InPlaceExecution(Execution):
         self._notify = notify
 
     async def _work(self) -> None:
-        shell = UserShell(self._command.variables, await asyncio.to_thread(_dotenv_names, self._command.words))
+        dotenv_names = await asyncio.to_thread(_dotenv_names, self._command.words)
+        shell = UserShell(self._command.variables, dotenv_names, self._notify)
         async with AsyncExitStack() as stack:
             try:
                 private = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="meshnode-exec-")))
@@ -71,6 +72,9 @@ class InPlaceExecution(Execution):
             if gateway.has_requests:
                 self._notify("recording the responses that are still on their way; Ctrl-C gives them up")
         await self._conclude(ending, gateway)
+
+    async def _warn_of_unseen_requests(self) -> None:
+        """Leave that to the command's summary, which has advice for this case."""
 
     def _variables(self, gateway: AttemptGateway) -> dict[str, str]:
         own, seed = self._command.variables, str(self._spec.seed)

@@ -117,7 +117,7 @@ sys.exit(7)
 @pytest.mark.slow
 def test_a_command_stops_at_its_budget_and_the_printed_one_continues_it(user):
     user.script("print([ask(str(number)) for number in range(5)])")
-    stopped = user.run("meshnode exec --budget-usd 0.0035 -- python script.py")
+    stopped = user.run("meshnode exec --budget-usd 0.00302 -- python script.py")
     assert (stopped.returncode, stopped.stdout, len(user.vendor.keys)) == (1, "", 3)
     done = user.run(stopped.stderr.splitlines()[-1])
     assert (done.returncode, done.stdout) == (0, f"{[f'answer {number}' for number in range(1, 6)]}\n")
@@ -125,7 +125,8 @@ def test_a_command_stops_at_its_budget_and_the_printed_one_continues_it(user):
     again = user.run("meshnode exec --budget-usd 0.000001 --reuse last -- python script.py")
     assert (again.stdout, len(user.vendor.keys)) == (done.stdout, 5)
     too_small = user.run("meshnode exec --budget-usd 0.00001 -- python script.py")
-    assert too_small.stderr.splitlines()[-1].startswith("meshnode exec --budget-usd 0.00002 --reuse ")
+    user.run(too_small.stderr.splitlines()[-1])
+    assert (too_small.returncode, len(user.vendor.keys) > 5) == (1, True)
 
 
 @pytest.mark.slow
@@ -133,7 +134,7 @@ def test_a_key_from_the_commands_own_settings_is_used_and_errors_arrive_unchange
     user.script(f"""
 os.environ.setdefault("OPENAI_BASE_URL", {user.base!r})  # as `load_dotenv()` does
 os.environ.setdefault("OPENAI_API_KEY", {KEY!r})
-print(ask("one"))
+print(ask("my key is " + os.environ["OPENAI_API_KEY"]))
 for text in ("reject", "reject as busy"):
     try:
         ask(text)
@@ -165,6 +166,15 @@ with socket.create_connection(("127.0.0.1", {user.vendor.server_port})):
 
 
 @pytest.mark.slow
+def test_a_vendors_url_is_assumed_only_for_its_own_exported_key(user):
+    line = """meshnode exec -- sh -c 'echo "${OPENAI_BASE_URL:-unset}"'"""
+    assert user.run(line, {"OPENAI_API_KEY": KEY}).stdout == "unset\n"
+    user.script(f"ask('one', key={KEY!r})")
+    done = user.run("meshnode exec -- python -I script.py", {"OPENAI_API_KEY": "sk-proj-made-up"})
+    assert "another key than the exported one, so it was not sent" in done.stderr
+
+
+@pytest.mark.slow
 def test_the_models_of_a_mesh_need_no_key_and_other_servers_get_the_commands_own(user):
     node = user.start(
         "meshnode up --foreground --port 0 --provider openai", user.exported | {"OPENAI_API_KEY": "of-the-mesh"}
@@ -172,10 +182,22 @@ def test_the_models_of_a_mesh_need_no_key_and_other_servers_get_the_commands_own
     try:
         while "openai/*" not in user.run("meshnode models", {}).stdout:
             assert node.poll() is None, node.communicate()
-        user.script(f"print(ask('one'), ask('two', key={KEY!r}), ask('three', {user.base!r}, {KEY!r}))")
-        done = user.run("meshnode exec --budget-usd 1 -- python script.py", {})
+        user.script(first := f"print(ask('one'), ask('two', key={KEY!r}), ask('three', {user.base!r}, {KEY!r}))")
+        done = user.run("meshnode exec --budget-usd 1 --name first -- python script.py", {})
         assert done.returncode == 0, done.stderr
         assert user.vendor.keys[-3:] == ["Bearer of-the-mesh"] * 2 + [f"Bearer {KEY}"]
+        user.script(f"""
+ask("four", {user.base!r}, os.getenv("OPENAI_API_KEY") or {KEY!r})
+ask("five", os.environ["OPENAI_BASE_URL"])
+""")
+        user.run("meshnode exec -- python script.py", {})
+        assert user.vendor.keys[-2:] == [f"Bearer {KEY}", "Bearer of-the-mesh"]
+        assert "no model request was seen" in user.run("meshnode exec --budget-usd 1 --reuse first -- true", {}).stderr
+        sdk = "import openai; openai.OpenAI().chat.completions.create(model='gpt-4o', messages=[])"
+        assert "1 new response" in user.run(f'meshnode exec -- python -c "{sdk}"', {}).stderr
+        user.script(first)
+        alone = user.run("meshnode exec --no-mesh --reuse first -- python script.py", {"OPENAI_API_KEY": KEY})
+        assert (alone.stdout, "3 of 3 replayed" in alone.stderr) == (done.stdout, True)
     finally:
         node.terminate()
         node.communicate()

@@ -25,6 +25,10 @@ if TYPE_CHECKING:
     from meshnode.node import Node
 
 _REPEATED_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGPIPE)  # the others may dump core
+_UNSEEN = (
+    "no model request was seen, so any that the command sent had no budget and was not recorded; a program that is "
+    "not Python is seen only if it takes its server from an exported variable, such as OPENAI_BASE_URL"
+)
 
 
 @click.command("exec", context_settings={"allow_interspersed_args": False})
@@ -48,21 +52,26 @@ def exec_command(words: tuple[str, ...], node: MeshConnection, **options: Any) -
     """
     with _quick_imports():
         import meshnode.storage.sql_copies  # noqa: F401 - the node would import it a moment later
+        from consensus.machines.ledger import NANO
         from meshnode.cli.connection.temporary_node import run_on_temporary_node
         from meshnode.evaluation.spending import spent_on
         from meshnode.jobs.local_command import LocalCommand
+        from meshnode.models.limits.budget_refusals import take_refusals
 
     command = LocalCommand(words)
 
-    async def execute(temporary: Node) -> tuple[JobResult, Spent | None, MeshError | None]:
+    async def execute(temporary: Node) -> tuple[JobResult, Spent | None, MeshError | None, float]:
         job, error = await temporary.jobs.run_in_place(command, options, _say)
-        return await job.result(), await spent_on(temporary.mesh, job.run_id), error
+        is_own_budget = isinstance(error, BudgetUsedUp) and error.run_id == job.run_id
+        refusals = await take_refusals(temporary.mesh, job.run_id) if is_own_budget else ()
+        needed_usd = max((one.need / NANO for one in refusals), default=0.0)
+        return await job.result(), await spent_on(temporary.mesh, job.run_id), error, needed_usd
 
-    result, spent, error = run_on_temporary_node(node.optional_mesh_config(use_local_nodes=True), execute)
+    result, spent, error, needed_usd = run_on_temporary_node(node.optional_mesh_config(use_local_nodes=True), execute)
     _report(result, spent, options["budget_usd"])
     if command.ending is None:
         _say(f"error: the command was stopped: {error}")
-        _print_continuation(result, error, words, options, node)
+        _print_continuation(result, needed_usd, words, options, node)
     elif error is not None and (result.totals.failed or command.ending.code in (126, 127)):
         _say(f"error: {error}")
     if command.signal in _REPEATED_SIGNALS:  # so that a calling shell reacts as it would without meshnode
@@ -92,6 +101,12 @@ def _report(result: JobResult, spent: Spent | None, budget_usd: float | None) ->
         _say(f"warning: {line}")
     for line in replay.difference.split("\n")[1:]:
         _say(line)
+    if (
+        budget_usd is not None
+        and result.exit_code is not None
+        and not (replay.requested + replay.replayed + totals.failed)
+    ):
+        _say(f"warning: {_UNSEEN}")
     if totals.failed and totals.succeeded:
         _say(f"warning: {totals.failed:,} model requests failed; the first: {totals.first_error}")
     replayed = f", {replay.replayed:,} of {replay.recorded:,} replayed" if replay.recorded else ""
@@ -104,12 +119,12 @@ def _report(result: JobResult, spent: Spent | None, budget_usd: float | None) ->
 
 
 def _print_continuation(
-    result: JobResult, error: MeshError | None, words: Sequence[str], options: dict[str, Any], node: MeshConnection
+    result: JobResult, needed_usd: float, words: Sequence[str], options: dict[str, Any], node: MeshConnection
 ) -> None:
-    """Print the command that continues a run. Its --reuse keeps the prices."""
+    """Print the command that continues a run. Its --reuse keeps the prices. needed_usd: for its next request."""
     budget, how = options["budget_usd"], "with the same budget for new requests"
-    if isinstance(error, BudgetUsedUp) and error.run_id == result.run and not result.replay.requested:
-        budget, how = 2 * budget, "with twice the budget, since this one covered no request"
+    if budget is not None and needed_usd > budget:
+        budget, how = float(f"{2 * needed_usd:.1g}"), "with a larger budget, because the next request needs it"
     elif result.needs_option:
         how = "once you add the option that the error names"
     flags = [] if budget is None else ["--budget-usd", f"{budget:.9f}".rstrip("0").rstrip(".")]

@@ -2,6 +2,7 @@
 
 listener          the loopback server and its key
 vendor_routes     the variables and URLs by which each vendor's clients arrive
+shell_variables   the same under `meshnode exec`, which keeps the user's own
 redirects         where a request goes that the job's hooks have redirected
 named_servers     sends requests to the URLs that a script names
 server_checks     the job's own servers, and requests that a budget cannot price

@@ -15,7 +15,7 @@ from channels.text import readable
 from consensus.machines.ledger import NANO
 from meshnode.core.config.vendors import vendor_of
 from meshnode.core.fan_out import alive_peers, request_all
-from meshnode.core.text.redaction import hide_in_text
+from meshnode.core.text.redaction import hide_in_text, secrets_of
 from meshnode.errors import Closed, InvalidInput, MeshError, StorageError, Unreachable
 from meshnode.jobs.attempt import Attempt, ReplayReport, RequestCounts
 from meshnode.jobs.economy.mode import Economy
@@ -24,6 +24,7 @@ from meshnode.jobs.replay.interruption import Interruption
 from meshnode.jobs.replay.journal import Journal
 from meshnode.jobs.replay.listener import Client, Listener
 from meshnode.jobs.replay.matcher import Matcher
+from meshnode.jobs.replay.named_servers import NamedCall
 from meshnode.jobs.replay.request_keys import RequestKey
 from meshnode.jobs.replay.rows import RowCodec
 from meshnode.jobs.replay.sender import Sender
@@ -74,9 +75,12 @@ class AttemptGateway:
         self._writer = attempt.writer
         self._may_skip = bool(attempt.checkpoint_at)
         self._codec = RowCodec(attempt.secrets, mesh.me.name)
+        self._shell = attempt.shell
+        for name, value in attempt.shell.variables.items() if attempt.shell else ():
+            for secret in secrets_of({name: value}):
+                self._codec.add_secret(name, secret)
         self._origin = Origin(run=attempt.run_id)
         self._terms = attempt.terms
-        self._may_restart = attempt.shell is None
         self._flights: dict[Flight, asyncio.Task[None]] = {}
         self._joinable: dict[bytes, dict[Flight, RequestKey]] = {}  # by request hash
         self._explaining: asyncio.Task[None] | None = None
@@ -149,7 +153,11 @@ class AttemptGateway:
         run, inner_run = self._origin.run, call.origin.inner_run
         origin = replace(call.origin, run=run, inner_run="" if inner_run == run else inner_run, mark=self.mark)
         call = self._terms.apply(with_changes(call, origin=origin))
-        key = RequestKey(call, client.headers.get(CALLER_HEADER, b""), client.server, self._journal.notes.mask)
+        for secret in client.credentials:
+            if self._codec.hide(secret) == secret:
+                self._codec.add_secret("API_KEY", secret)
+        keyed, server = (call.in_mesh, "") if isinstance(call, NamedCall) and call.in_mesh else (call, client.server)
+        key = RequestKey(keyed, client.headers.get(CALLER_HEADER, b""), server, self._journal.notes.mask)
         try:
             recorded = await self._matcher.find(key)
         except MeshError as error:
@@ -172,7 +180,7 @@ class AttemptGateway:
             return await flight.response()
         except asyncio.CancelledError:
             is_held = flight.failure is not None or self._writer.is_stalled or self._sender.waits(call.model)
-            if is_held and not self._may_restart:
+            if is_held and self._shell is not None:
                 self._count_failure(Unreachable(self.waiting or "the command timed out during an outage"))
             elif is_held:
                 # The client has timed out, so the script now has an error that a restart will undo.
@@ -231,7 +239,11 @@ class AttemptGateway:
         outcome, error = result
         response = outcome if error is None and isinstance(outcome, Answer) else None
         seconds = time.monotonic() - began_s
-        upstreams = [] if key.server or response is None else await self._matcher.upstreams_behind(call, response)
+        upstreams = (
+            []
+            if isinstance(call, NamedCall) or response is None
+            else await self._matcher.upstreams_behind(call, response)
+        )
         try:
             index = await self._journal.append(self._codec.encode(key, upstreams, response, error, seconds))
         except MeshError as problem:
@@ -243,7 +255,7 @@ class AttemptGateway:
                 self._matcher.remember(key, index)
             else:
                 self._journal.release(key.digest, index)
-        elif flight.has_begun and self._may_restart and self._journal.failures[key.digest] <= MAX_BROKEN_STREAMS:
+        elif flight.has_begun and self._shell is None and self._journal.failures[key.digest] <= MAX_BROKEN_STREAMS:
             self.counts.broken += 1
             self._note_error(error)
             self._interruption.report(Unreachable(f"a streamed response broke off: {error}"))

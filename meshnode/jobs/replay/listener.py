@@ -12,6 +12,7 @@ from urllib.parse import quote, urlsplit
 import msgspec
 from starlette.types import Receive, Scope, Send
 
+from meshnode.core.text.redaction import register_secret
 from meshnode.errors import InvalidInput, MeshError, Unreachable
 from meshnode.gateway.api_key import new_key
 from meshnode.gateway.app import MAX_BODY, ModelGateway, Offer, ResponseWriter
@@ -23,7 +24,7 @@ from meshnode.gateway.http.server import HttpServer, listen
 from meshnode.jobs.replay import ollama_routes
 from meshnode.jobs.replay.flights import Flight
 from meshnode.jobs.replay.named_servers import NamedCall, passed_through
-from meshnode.jobs.replay.redirects import Redirects, Target
+from meshnode.jobs.replay.redirects import Redirects, Target, credentials_in
 from meshnode.jobs.replay.server_checks import ServerChecks, is_vacant
 from meshnode.jobs.replay.vendor_routes import JobVariables, Route, VendorRoutes
 from meshnode.jobs.startup._meshnode_apis import recognize
@@ -49,7 +50,7 @@ class Client:
 
     headers: as received, with the labels of `meshnode/jobs/startup`. server: the URL, without credentials, of the
     server that the script has named; empty for a model of the mesh. flight: the one that it waits for.
-    is_routed: it has been passed to `respond`.
+    is_routed: it has been passed to `respond`. credentials: its own keys, if the command runs in place.
     """
 
     headers: Mapping[bytes, bytes]
@@ -57,6 +58,7 @@ class Client:
     server: str = ""
     flight: Flight | None = None
     is_routed: bool = False
+    credentials: Collection[str] = ()
 
     @property
     def text_headers(self) -> dict[str, str]:
@@ -157,6 +159,9 @@ class _JobApp(ModelGateway):
             path = urlsplit(target.url).path
             await writer.pass_on(await ollama_routes.describe(path, body, self._redirects, self._model_catalog), None)
             return
+        if self._is_in_place:
+            client.credentials = credentials_in(target.url, client.text_headers)
+            register_secret(*client.credentials)  # a server's error may quote one
         try:
             call = self._redirects.call_for(target, client.text_headers, body)
         except Unreachable as error:

@@ -52,6 +52,7 @@ class NamedCall(Call, frozen=True, kw_only=True, dict=True):
     """A request to a URL of the script's choice. `body` and `headers` are its own, and `model` may be a deployment.
 
     family: see `_meshnode_apis`. is_signed: its body must not change. lacks_key: its key was only the attempt's.
+    in_mesh: the same request for the mesh's model of its vendor, if the two are to share recorded responses.
     """
 
     url: str
@@ -59,6 +60,7 @@ class NamedCall(Call, frozen=True, kw_only=True, dict=True):
     client: ClientSettings
     is_signed: bool = False
     lacks_key: bool = False
+    in_mesh: Call | None = None
 
     @property
     def may_lower_output(self) -> bool:

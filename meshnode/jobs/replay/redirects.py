@@ -19,7 +19,6 @@ import msgspec
 
 from meshnode.core.config.vendors import MESH_KEY_PREFIX, VENDORS, vendor_of
 from meshnode.core.decode_errors import UNDECODABLE
-from meshnode.core.text.redaction import register_secret
 from meshnode.errors import InvalidInput, Unreachable
 from meshnode.jobs.replay.named_servers import NamedCall
 from meshnode.jobs.startup._meshnode_apis import ModelRequest, recognize
@@ -37,6 +36,7 @@ VENDOR_HOSTS = {
     "api.together.xyz": "together_ai/",
     **{urlsplit(one.compatible_base).netloc: f"{one.name}/" for one in VENDORS.values() if one.compatible_base},
 }
+MIN_KEY_LENGTH = 8
 _FORMAT_HEADERS = ("anthropic-version", "anthropic-beta", "openai-beta")
 _CONNECTION_HEADERS = frozenset(
     {
@@ -121,11 +121,9 @@ class Redirects:
             raise InvalidInput("this route takes only model requests; send others to their own server")
         lacks_key = self._key in target.url or any(self._key in value for value in headers.values())
         prefix = VENDOR_HOSTS.get(url.netloc) if url.scheme == "https" else None
-        if self._is_in_place:
-            keys = _credentials(target.url, headers)
-            register_secret(*keys)  # a server's error may quote one
-            if any(key.startswith(MESH_KEY_PREFIX) and key != self._key for key in keys):
-                prefix = ""  # the URL is a node's gateway, where the request would be charged a second time
+        keys = credentials_in(target.url, headers) if self._is_in_place else ()
+        if any(key.startswith(MESH_KEY_PREFIX) and key != self._key for key in keys):
+            prefix = ""  # the URL is a node's gateway, where the request would be charged a second time
         if prefix is not None and (lacks_key or (self._is_in_place and self._is_offered(prefix + request.model))):
             call = _mesh_call(request, prefix + request.model, url.path, headers, body)
         elif is_loopback(url.hostname or "") and (name := self._local_model(target, request.model)) is not None:
@@ -139,7 +137,12 @@ class Redirects:
                 f"nothing listens at {url.netloc} on the job's host, and the mesh has no self-hosted model "
                 f"{request.model!r} for this API (it has: {names}); offer it on any host"
             )
-        return call or self._named_call(target, request, headers, body, lacks_key=lacks_key)
+        if call is not None:
+            return call
+        named = self._named_call(target, request, headers, body, lacks_key=lacks_key)
+        if self._is_in_place and prefix is not None and url.netloc in VENDOR_HOSTS:
+            return with_changes(named, in_mesh=_mesh_call(request, prefix + request.model, url.path, headers, body))
+        return named
 
     def forwarded_headers(self, target: Target, headers: Mapping[str, str]) -> dict[str, str]:
         """Return a request's headers for its own server."""
@@ -192,9 +195,11 @@ class Redirects:
         )
 
 
-def _credentials(url: str, headers: Mapping[str, str]) -> list[str]:
+def credentials_in(url: str, headers: Mapping[str, str]) -> list[str]:
+    """Return the keys of a request, except placeholders such as "ollama"."""
     pairs = [*headers.items(), *parse_qsl(urlsplit(url).query)]
-    return [value.rpartition(" ")[2] for name, value in pairs if _CREDENTIAL.search(name)]
+    keys = (value.rpartition(" ")[2] for name, value in pairs if _CREDENTIAL.search(name))
+    return [key for key in keys if len(key) >= MIN_KEY_LENGTH]
 
 
 def _mesh_call(request: ModelRequest, model: str, path: str, headers: Mapping[str, str], body: bytes) -> Call | None:

@@ -78,9 +78,13 @@ class RowCodec:
         self._node = node
         self._placeholders: dict[str, str] = {}
         for name, value in sorted(secrets.items(), key=lambda item: -len(item[1])):
-            if len(value) >= MIN_SECRET_LENGTH:
-                for number, form in enumerate(dict.fromkeys([value, json.dumps(value)[1:-1]])):
-                    self._placeholders[form] = f"<{'escaped ' * number}secret {name}>"
+            self.add_secret(name, value)
+
+    def add_secret(self, name: str, value: str) -> None:
+        """Replace a value by its name from now on."""
+        if len(value) >= MIN_SECRET_LENGTH:
+            for number, form in enumerate(dict.fromkeys([value, json.dumps(value)[1:-1]])):
+                self._placeholders[form] = f"<{'escaped ' * number}secret {name}>"
 
     def encode(
         self,

@@ -149,6 +149,7 @@ class Sender:
                 own = "export your own, or add --no-mesh" if self._is_in_place else "pass your own with --secret NAME"
                 advice = f"the mesh's keys never go to a URL that a script names; {own}"
                 outcome = Refused("unauthorized", f"{call.origin_url} needs an API key: {advice}")
+                error = outcome if self._is_in_place else error
         elif is_own and is_rejected:
             outcome = Refused("unauthorized", f"the provider rejected the key given with --secret: {error}")
         elif remedy is Remedy.WAIT and isinstance(outcome, Answer) and call.model not in self._working_models:
