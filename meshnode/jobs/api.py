@@ -300,6 +300,7 @@ class Jobs:
         request.check_options()
         if request.reuse == LAST:  # a newer run of another kind, folder or host has nothing to replay
             request = msgspec.structs.replace(request, reuse=await self._detached.store.call(partial(_last_in, folder)))
+            notify(f"reusing run {request.reuse}")
         site, writer, job = await self._store_here(request, read_in_thread(iter(())), {FOLDER_SETTING: folder})
         try:
             async with within_budget(self._mesh, job.run_id, request.budget_usd):

@@ -76,7 +76,7 @@ price_option = click.option(
     metavar="MODEL=INPUT,OUTPUT",
     multiple=True,
     callback=_parse_prices,
-    help="A job's USD per million tokens for a model without a known price; repeat for more.",
+    help="USD per million tokens for a model without a known price; repeat for more.",
 )
 
 

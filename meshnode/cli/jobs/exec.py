@@ -33,7 +33,7 @@ _UNSEEN = (
 
 @click.command("exec", context_settings={"allow_interspersed_args": False})
 @click.argument("words", nargs=-1, required=True, type=click.UNPROCESSED, metavar="-- COMMAND [ARGS]...")
-@budget_option(description="Stop the command when its new model requests have cost this much.")
+@budget_option(description="Stop the command before its new model requests cost more than this.")
 @click.option("--reuse", metavar="RUN", help="Replay this run's responses for free; `last` is this folder's latest.")
 @click.option("--name", metavar="NAME", help="A name for the run, to use instead of its id.")
 @price_option
