@@ -27,7 +27,7 @@ from pathlib import Path
 from meshnode.core.host.user_directories import unix_user
 from meshnode.core.text.redaction import url_secrets
 from meshnode.errors import StorageError
-from meshnode.jobs.downloads import LOCATION_VARIABLES
+from meshnode.jobs.downloads import DOWNLOAD_VARIABLES, LOCATION_VARIABLES
 from meshnode.jobs.startup._meshnode_evaluations import FILE as EVALUATIONS_VARIABLE
 from meshnode.programs.script_state import WORKER_VARIABLE
 from meshnode.shipping.overlay import Environment
@@ -185,6 +185,7 @@ class Workspace:
             "PATH": os.defpath,
             "LANG": "C.UTF-8",
             **host_variables(os.environ),
+            **DOWNLOAD_VARIABLES,
             "USER": unix_user(),
             "HOME": str(self.root / "home"),
             "TMPDIR": str(self.temporary),
@@ -217,6 +218,7 @@ def host_variables(environment: Mapping[str, str]) -> dict[str, str]:
 def worker_variables(argv: Sequence[str]) -> dict[str, str]:
     """Return the variables that make a worker take on a script's arguments, and compare its state with the script's."""
     of_host = [*HOST_VARIABLES, "HOME", "USER", "TMPDIR", "PYTHONPATH", "VIRTUAL_ENV", JOB_VARIABLE]
+    of_host += DOWNLOAD_VARIABLES
     return {WORKER_VARIABLE: json.dumps({"argv": argv, "of_host": of_host})}
 
 

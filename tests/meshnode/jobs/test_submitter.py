@@ -55,17 +55,37 @@ def test_imports_are_found_among_any_bytes(tmp_path, name):
 
 
 def test_jobs_share_downloads_within_a_bound_but_no_logins(tmp_path, monkeypatch):
-    owned = {"hub/models--a--b/weights": "x" * 99, "token": "private", "nltk/corpora/stopwords/english": "the"}
+    owned = {"hub/models--a--b/blobs/weights": "x" * 99, "token": "private", "nltk/corpora/stopwords/english": "the"}
     monkeypatch.setenv("HF_HOME", str(owner := write_files(tmp_path / "owner", owned)))
     monkeypatch.setenv("NLTK_DATA", str(owner / "nltk"))
     for job in ("old", "new"):
         link_downloads(tmp_path / "shared", tmp_path / job, lambda _: False)
-        hub = write_files(tmp_path / job / "home/.cache/huggingface/hub", {f"models--{job}/weights": "x" * 10})
+        hub = write_files(tmp_path / job / "home/.cache/huggingface/hub", {f"models--{job}/blobs/weights": "x" * 10})
     assert (tmp_path / "new/home/nltk_data/corpora/stopwords/english").read_text() == "the"
     assert not (hub.parent / "token").exists()
-    os.utime(hub / "models--old/weights", (1, 1))
+    os.utime(hub / "models--old/blobs/weights", (1, 1))
     trim_downloads(tmp_path / "shared", 15)
-    assert sorted(one.parent.name for one in hub.glob("*/weights")) == ["models--a--b", "models--new"]
+    assert sorted(one.parts[-3] for one in hub.glob("*/blobs/weights")) == ["models--a--b", "models--new"]
+
+
+def test_a_job_reads_the_users_shared_blobs_and_never_changes_that_cache(tmp_path, monkeypatch):
+    files = {"blobs/ab/abcd": "weights", "models--a--b/refs/main": "1", "models--a--b/blobs/f.incomplete": "half"}
+    monkeypatch.setenv("HF_HUB_CACHE", str(owned := write_files(tmp_path / "owned", files)))
+    (owned / "models--a--b/blobs/e").symlink_to("../../blobs/ab/abcd")
+    (owned / "models--a--b/snapshots/1").mkdir(parents=True)
+    (owned / "models--a--b/snapshots/1/model").symlink_to("../../blobs/e")
+    before = {path: path.is_file() and path.read_text() for path in owned.rglob("*")}
+    (tmp_path / "shared/hub").mkdir(parents=True)
+    (tmp_path / "shared/hub/models--a--b").symlink_to(owned / "models--a--b")  # as an earlier release left it
+    link_downloads(tmp_path / "shared", tmp_path / "job", lambda _: False)
+    hub = tmp_path / "job/home/.cache/huggingface/hub"
+    model = hub / "models--a--b/snapshots/1/model"
+    assert model.read_text() == "weights"
+    model.resolve().unlink()
+    write_files(hub, {"models--a--b/refs/main": "2", "models--a--b/blobs/f.incomplete": "", "blobs/cd/cdef": "x" * 99})
+    trim_downloads(tmp_path / "shared", 50)
+    assert not (hub / "blobs/cd/cdef").exists()
+    assert {path: path.is_file() and path.read_text() for path in owned.rglob("*")} == before
 
 
 async def test_files_keep_their_times_and_a_database_loses_an_earlier_journal(lab):  # noqa: F811
