@@ -13,6 +13,7 @@ import msgspec
 import structlog
 
 from consensus.machines.runs import ACTIVE, UNFINISHED, Action, ControlRun, RunRecord, Status
+from meshnode.cluster.security.keyring import KeyRing
 from meshnode.core.audit import current_actor, current_user
 from meshnode.core.host.setup_advice import set_price
 from meshnode.core.text.json_text import from_json
@@ -66,11 +67,13 @@ DETAILED = 20  # a list shows the failures of this many of the newest runs, and 
 class DetachedRuns:
     """Runs that continue after their client or coordinator is gone."""
 
-    def __init__(self, mesh: Mesh, engine: Engine, voters: Callable[[], Collection[str]]) -> None:
+    def __init__(
+        self, mesh: Mesh, engine: Engine, voters: Callable[[], Collection[str]], keys: KeyRing | None = None
+    ) -> None:
         self._mesh = mesh
         self._engine = engine
         self.placement = Placement(mesh, voters)
-        self.submitter = Submitter(mesh, engine, self.placement, lambda run_id: self._handle(run_id, "")._read)
+        self.submitter = Submitter(mesh, engine, self.placement, lambda run_id: self._handle(run_id, "")._read, keys)
         self._uploads = Uploads(mesh)
         self.store = LocalStore(partial(all_read_chunks, mesh), partial(fetch_intact, mesh))
         self._kinds: dict[str, RunKind] = {}

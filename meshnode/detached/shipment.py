@@ -13,7 +13,9 @@ from pathlib import Path
 from typing import Any, ClassVar
 
 import msgspec
+import structlog
 
+from meshnode.cluster.security.keyring import KeyRing
 from meshnode.core.config.secrets import ConfiguredSecrets
 from meshnode.detached.chunks import Read, chunk_parts, read_chunks, read_in_thread, required_part
 from meshnode.detached.messages import ReadCopy
@@ -22,7 +24,10 @@ from meshnode.mesh import Caller, Mesh, Request
 from meshnode.programs.tasks.run_code import RunCode
 from meshnode.programs.tasks.tool_calls import retry_until_known
 from meshnode.shipping.project import Project, project_chunks, scan_project
+from meshnode.shipping.sealing import UNSEALED_WARNING, OpenedProject, Sealer, has_settings, older_hosts
 from meshnode.storage.copies import Delta, Part, Section
+
+log = structlog.get_logger("meshnode.detached")
 
 MANIFEST = -100_000  # the chunks of the content follow
 #: A stored option that earlier releases reject, so that they never execute a shipped run with their own app.
@@ -54,6 +59,16 @@ class Shipment:
         yield Part(MANIFEST, msgspec.json.encode(self.project))
         async for part in chunk_parts(MANIFEST + 1, read_in_thread(project_chunks(self.folder, self.project))):
             yield part
+
+    async def stored_parts(self, mesh: Mesh, keys: KeyRing | None, run_id: str) -> AsyncIterator[Part]:
+        """Like `parts`, with the settings encrypted. The manifest comes last."""
+        if (older := older_hosts(mesh.members())) and has_settings(self.project):
+            log.warning(UNSEALED_WARNING, run=run_id, hosts=older)
+        sealer = Sealer(self.project, None if older else keys)
+        content = sealer.content(read_in_thread(project_chunks(self.folder, self.project)))
+        async for part in chunk_parts(MANIFEST + 1, content):
+            yield part
+        yield Part(MANIFEST, msgspec.json.encode(sealer.manifest(run_id, {})))
 
 
 def scan_shipment(app: str, folder: Path, secrets: ConfiguredSecrets | None = None) -> Shipment:
@@ -102,7 +117,9 @@ class Uploads:
         raise Unreachable("the submitter no longer serves this project")
 
 
-async def open_shipment(mesh: Mesh, code: RunCode, caller: str) -> tuple[Project, Callable[[], AsyncIterator[bytes]]]:
+async def open_shipment(
+    mesh: Mesh, code: RunCode, caller: str, keys: KeyRing | None
+) -> tuple[Project, Callable[[], AsyncIterator[bytes]]]:
     """Return a shipped project and a reader of its content, from the run's copies or else from the caller."""
 
     async def upload(_: Section, after: int) -> Delta:
@@ -111,7 +128,8 @@ async def open_shipment(mesh: Mesh, code: RunCode, caller: str) -> tuple[Project
 
     read: Read = partial(read_any_copy, mesh, code.run) if code.run else upload
     project = msgspec.json.decode(await required_part(read, MANIFEST), type=Project)
-    return project, partial(read_chunks, read, MANIFEST + 1, 0, project.size)
+    opened = OpenedProject(project, keys, code.run)
+    return opened.project, lambda: opened.content(read_chunks(read, MANIFEST + 1, 0, project.size))
 
 
 async def read_any_copy(mesh: Mesh, run_id: str, section: Section, after: int) -> Delta:

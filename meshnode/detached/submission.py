@@ -13,6 +13,7 @@ from msgspec import to_builtins
 from msgspec.structs import replace
 
 from consensus.machines.runs import ControlRun, Copy, CreateChildRun, CreateRun, CreateSweepMember, RunSpec, sweep_of
+from meshnode.cluster.security.keyring import KeyRing
 from meshnode.core.fan_out import alive_peers, request_all
 from meshnode.detached import inputs
 from meshnode.detached.children import Parent, find_parent
@@ -47,8 +48,11 @@ ABORT_S = 10.0
 class Submitter:
     """Submits runs from any member. A rejected submission leaves nothing behind."""
 
-    def __init__(self, mesh: Mesh, engine: Engine, placement: Placement, reader: Callable[[str], Read]) -> None:
-        """reader: returns the function that reads a stored run."""
+    def __init__(
+        self, mesh: Mesh, engine: Engine, placement: Placement, reader: Callable[[str], Read], keys: KeyRing | None
+    ) -> None:
+        """reader: returns the function that reads a stored run. keys: encrypt a shipment's settings."""
+        self._keys = keys
         self._mesh = mesh
         self._reader = reader
         self._shipment: Shipment | None = None
@@ -183,7 +187,7 @@ class Submitter:
                 count = so_far
                 yield Delta(parts=[part])
             if shipment is not None:
-                async for part in shipment.parts():
+                async for part in shipment.stored_parts(self._mesh, self._keys, run.run_id):
                     yield Delta(parts=[part])
             if earlier:
                 async for delta in _work_of(self._reader(earlier)):

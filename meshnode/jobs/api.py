@@ -58,6 +58,7 @@ from meshnode.jobs.workspace import remove_leftovers
 from meshnode.mesh import Mesh
 from meshnode.models.limits.run_budget import commit_budget, within_budget
 from meshnode.shipping.project import project_chunks
+from meshnode.shipping.sealing import UNSEALED_WARNING, Sealer, has_settings, older_hosts
 from meshnode.storage.copies import Delta, Part, fence_of
 from meshnode.storage.runs import LAST, NAME, Run, Runs, all_runs, new_run, new_run_id, resolve_run
 
@@ -199,9 +200,10 @@ class Jobs:
         for at, (values, _) in enumerate(members):
             if (run_id := unused.pop(grid.key_of(values), None)) is not None:
                 found[at] = run_id
-        unused = {_command_key(specs[run_id]): run_id for run_id in unused.values()}
+        exported = members[0][1].project.exported  # which a stored spec may lack
+        unused = {_command_key(specs[run_id], exported): run_id for run_id in unused.values()}
         for at, (_, member) in enumerate(members):
-            if at not in found and (run_id := unused.pop(_command_key(member), None)) is not None:
+            if at not in found and (run_id := unused.pop(_command_key(member, exported), None)) is not None:
                 found[at] = run_id
         if not found:
             raise InvalidInput(f"no job of {name} has the values or the command of a member; leave out --reuse")
@@ -233,7 +235,10 @@ class Jobs:
             log.warning("the job has no budget, unlike the one that it reuses", run=run.run_id, reused=earlier.run_id)
         created_ms = int(run.created * 1000)
         spec = RunSpec(KIND, request.title, "", members, request.name or "", created_ms, run.settings["by"])
-        deltas = _deltas(run, request, content, reused, keys, values)
+        older = older_hosts(self._mesh.members())
+        if older and has_settings(request.project):
+            log.warning(UNSEALED_WARNING, run=run.run_id, hosts=older)
+        deltas = _deltas(run, request, content, reused, keys, values, is_sealed=not older)
         await self._detached.submitter.commit(
             run,
             spec,
@@ -394,8 +399,12 @@ async def _repeat(
     return earlier, request
 
 
-def _command_key(job: parts.JobSpec | JobRequest) -> bytes:
-    return grid.key_of([job.command, job.env, job.stdin])
+def _command_key(job: parts.JobSpec | JobRequest, exported: Sequence[str]) -> bytes:
+    return grid.key_of([job.command, _without(job.env, exported), job.stdin])
+
+
+def _without(env: Mapping[str, str], names: Sequence[str]) -> dict[str, str]:
+    return {name: value for name, value in env.items() if name not in names}
 
 
 def _rows_of(job: JobReader) -> RowSource:
@@ -413,21 +422,24 @@ async def _deltas(
     reused: JobReader | None,
     keys: KeyRing,
     values: grid.Values | None = None,
+    *,
+    is_sealed: bool = True,
 ) -> AsyncIterator[Delta]:
-    """Yield the writes that store a new job."""
+    """Yield the writes that store a new job. is_sealed: its settings are encrypted."""
+    sealer = Sealer(request.project, keys if is_sealed else None)
     spec = request.spec(seed=secrets.randbits(32) if reused is None else (await reused.spec()).seed)
-    spec = msgspec.structs.replace(spec, values=values or {})
-    described = {parts.SPEC: spec, parts.STATE: JobState(), parts.PROJECT: request.project}
-    yield Delta(parts=[json_part(number, value) for number, value in described.items()])
+    spec = msgspec.structs.replace(spec, values=values or {}, env=_without(spec.env, sealer.variable_names))
+    yield Delta(parts=[json_part(parts.SPEC, spec), json_part(parts.STATE, JobState())])
     if prices := ({} if reused is None else await reused.prices()) | request.prices:
         yield Delta(parts=[prices_part(prices)])
-    missing = request.project.size
-    async for part in chunk_parts(parts.PROJECT_CHUNKS, content):
+    missing = sealer.size
+    async for part in chunk_parts(parts.PROJECT_CHUNKS, sealer.content(content)):
         if (missing := missing - len(part.data)) < 0:
             break
         yield Delta(parts=[part])
     if missing:
         raise InvalidInput("the job's files do not have the sizes that its project lists; submit it again")
+    yield Delta(parts=[json_part(parts.PROJECT, sealer.manifest(run.run_id, request.env))])
     if reused is not None:
         if versions := await reused.part(parts.VERSIONS):
             yield Delta(parts=[Part(parts.VERSIONS, versions)])

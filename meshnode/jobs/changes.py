@@ -73,6 +73,7 @@ class Scanner:
         self.root = root
         self._submitted = {f"project/{one.path}": one for one in submitted.files}
         self._links = {f"project/{path}" for path in submitted.links} | LINKS.keys()
+        self._sealed = {f"project/{path}" for path in submitted.sealed_files}  # their content is unknown
         self._is_kept = is_kept
         self._unchanged: dict[str, Stamp] = {}
 
@@ -81,7 +82,7 @@ class Scanner:
         storable, others = {}, {}
         for path, stamp in self._walk():
             if stat.S_ISREG(stamp.mode) and path.isprintable() and (not _HOST_ONLY.match(path) or self._is_kept(path)):
-                if not self._is_as_submitted(path, stamp):
+                if path not in self._sealed and not self._is_as_submitted(path, stamp):
                     storable[path] = stamp
             elif path not in self._links:
                 others[path] = stamp

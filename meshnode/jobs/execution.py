@@ -13,7 +13,7 @@ import dataclasses
 import json
 import math
 import time
-from collections.abc import Callable, Coroutine, Mapping
+from collections.abc import AsyncIterator, Callable, Coroutine, Mapping
 from contextlib import AsyncExitStack, closing, suppress
 from dataclasses import dataclass
 from functools import partial
@@ -192,10 +192,11 @@ class Execution:
             )
         secrets = unseal(site.keys, self._run_id, await self._job.part(parts.SECRETS)) if spec.secrets else {}
         self._log.hide(secrets.values())
-        project = await self._job.project()
+        spec, project, content = await self._job.open_project(site.keys)
+        self._spec = spec
         async with AsyncExitStack() as stack:
             stack.push_async_callback(asyncio.to_thread, self._leave_workspace)
-            environment = await self._prepare(project, stack)
+            environment = await self._prepare(project, content(), stack)
             results, self._has_started = await self._open_results(project), True
             storing = asyncio.create_task(results.store_until(self._has_command_ended))
             stack.push_async_callback(self._finish_results, results, storing)
@@ -264,7 +265,7 @@ class Execution:
             self._state.warning = "; ".join(filter(None, (self._state.warning, _UNSEEN)))
             self._warn(_UNSEEN)
 
-    async def _prepare(self, project: Project, stack: AsyncExitStack) -> Environment:
+    async def _prepare(self, project: Project, content: AsyncIterator[bytes], stack: AsyncExitStack) -> Environment:
         cache, script = self._site.cache, self._spec.script
         try:
             await asyncio.to_thread(self._workspace.create, self._spec.seed, project.outer_dotenv)
@@ -275,7 +276,7 @@ class Execution:
         await asyncio.to_thread(link_downloads, self._site.downloads, self._workspace.root, is_kept)
         folder = self._workspace.project
         if project.files or project.folders:
-            await write_project(project, self._job.project_content(project), folder)
+            await write_project(project, content, folder)
         extra = NOTEBOOK_PACKAGES if _is_notebook(script) else ()
         stored = await self._job.part(parts.VERSIONS)
         earlier = None if stored is None else msgspec.json.decode(stored, type=Versions)

@@ -3,33 +3,28 @@
 from __future__ import annotations
 
 import asyncio
-import os
 from collections.abc import Mapping
 
 import msgspec
 import structlog
-from cryptography.exceptions import InvalidTag
 
 from consensus.machines.runs import UNFINISHED
-from meshnode.cluster.security.keyfile import ID_BYTES
 from meshnode.cluster.security.keyring import KeyRing
 from meshnode.detached.local_store import LocalStore
 from meshnode.errors import InvalidInput, MeshError
 from meshnode.jobs.parts import KIND, SECRETS
 from meshnode.mesh import Mesh
+from meshnode.shipping.sealing import decrypt, encrypt
 from meshnode.storage.copies import Part
 
 log = structlog.get_logger("meshnode.jobs")
 
-NONCE_BYTES = 12
 SWEEP_S = 1.0
 
 
 def seal(ring: KeyRing, run_id: str, secrets: Mapping[str, str]) -> Part:
     """Return the part that holds a job's secrets: key id, nonce and ciphertext, bound to the run."""
-    key, nonce = ring.primary, os.urandom(NONCE_BYTES)
-    sealed = key.storage_cipher().encrypt(nonce, msgspec.json.encode(secrets), run_id.encode())
-    return Part(SECRETS, key.short + nonce + sealed)
+    return Part(SECRETS, encrypt(ring, run_id, msgspec.json.encode(secrets)))
 
 
 def unseal(ring: KeyRing | None, run_id: str, data: bytes | None) -> dict[str, str]:
@@ -37,14 +32,7 @@ def unseal(ring: KeyRing | None, run_id: str, data: bytes | None) -> dict[str, s
     again = f"submit it again with `--reuse {run_id}`"
     if data is None:
         raise InvalidInput(f"the job's secrets were deleted when it ended; {again}")
-    key = None if ring is None else ring.get(data[:ID_BYTES])
-    if key is None:
-        raise InvalidInput(f"the mesh key that encrypted the job's secrets was removed; {again}")
-    nonce, sealed = data[ID_BYTES : ID_BYTES + NONCE_BYTES], data[ID_BYTES + NONCE_BYTES :]
-    try:
-        return msgspec.json.decode(key.storage_cipher().decrypt(nonce, sealed, run_id.encode()), type=dict[str, str])
-    except InvalidTag:
-        raise InvalidInput(f"the job's stored secrets are damaged; {again}") from None
+    return msgspec.json.decode(decrypt(ring, run_id, data, "the job's secrets", again), type=dict[str, str])
 
 
 async def erase_secrets(store: LocalStore, run_id: str) -> None:

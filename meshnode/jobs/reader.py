@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import codecs
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from functools import partial
 
 import msgspec
 
+from meshnode.cluster.security.keyring import KeyRing
 from meshnode.detached.chunks import Read, read_chunks, read_part, required_part
 from meshnode.detached.local_store import LocalStore
 from meshnode.errors import InvalidInput
@@ -19,6 +20,7 @@ from meshnode.jobs.receipt import Receipt
 from meshnode.jobs.result_list import ResultList, StoredFile, UnstoredFiles, load_results, read_contents
 from meshnode.jobs.terms import read_prices
 from meshnode.shipping.project import Project
+from meshnode.shipping.sealing import OpenedProject
 from meshnode.storage.runs import Finished
 
 PAGES_PER_READ = 8
@@ -99,12 +101,19 @@ class JobReader:
         return await read_prices(self._read)
 
     async def project(self) -> Project:
-        """Return the list of submitted files."""
+        """Return the list of submitted files, without the sealed ones."""
         return msgspec.json.decode(await required_part(self._read, parts.PROJECT), type=Project)
 
     def project_content(self, project: Project) -> AsyncIterator[bytes]:
         """Yield the contents of the submitted files, concatenated."""
         return read_chunks(self._read, parts.PROJECT_CHUNKS, 0, project.size)
+
+    async def open_project(self, keys: KeyRing | None) -> tuple[JobSpec, Project, Callable[[], AsyncIterator[bytes]]]:
+        """Return the spec, the files and a reader of their content, with the sealed settings. Raises InvalidInput."""
+        spec, stored = await self.spec(), await self.project()
+        opened = OpenedProject(stored, keys, self.run_id)
+        spec = msgspec.structs.replace(spec, env=opened.variables | spec.env)
+        return spec, opened.project, lambda: opened.content(self.project_content(stored))
 
     async def result(self) -> JobResult:
         """Return the outcome so far."""

@@ -300,7 +300,7 @@ def _with_variables(packed: Package, known: ConfiguredSecrets) -> Package:
         {**packed.dotenv_variables(), **os.environ},
     )
     keys = {name for name in (*project.withheld, *withheld) if is_model_key(name, values.get(name, ""), values)}
-    project = msgspec.structs.replace(project, key_names=sorted(keys - given.keys()))
+    project = msgspec.structs.replace(project, key_names=sorted(keys - given.keys()), exported=list(passed))
     request = msgspec.structs.replace(request, env=passed | request.env, project=project)
     request.check_arguments()
     return Package(request, packed.folder, packed.excluded, list(passed), withheld)

@@ -86,6 +86,7 @@ class Assembly:
         lm_cache = self._lm_cache()
         models = await self._models(membership, lm_cache if self.config.lm_cache else None)
         work.price_by(models.price)
+        work.decrypt_with(keys := None if core.secured is None else core.secured.ring)
         environment = await self._worker_socket(models, lm_cache)
         if core.http is not None and self.http is not None:
             environment = {**environment, **self.http.worker_gateway(core.http, self.stack).environment}
@@ -103,7 +104,7 @@ class Assembly:
             serve=self.dispatch.serve_user,
             spans=self.spans,
         )
-        detached = DetachedRuns(self.mesh, self.engine, lambda: core.replication.status().voters)
+        detached = DetachedRuns(self.mesh, self.engine, lambda: core.replication.status().voters, keys)
         parts = NodeComponents(
             **msgspec.structs.asdict(core),
             work=work,

@@ -34,7 +34,8 @@ from meshnode.workers.pool import WorkerPool
 from meshnode.workers.process_host import Interpreter, ProcessHost
 
 if TYPE_CHECKING:
-    from meshnode.core.config.node import Config
+    from meshnode.cluster.security.keyring import KeyRing
+from meshnode.core.config.node import Config
 
 log = structlog.get_logger("meshnode.deploy")
 
@@ -44,7 +45,7 @@ OTHER_VERSION = "this host does not have the version of the app that the run sta
 class RunWorkers:
     """The workers beside a node's current app. start(host): starts a pool.
 
-    environment: for all workers. gateways: for those of jobs. Both are set before any worker starts.
+    environment: for all workers. gateways: for those of jobs. keys: the mesh's. All are set before any worker starts.
     """
 
     def __init__(
@@ -52,6 +53,7 @@ class RunWorkers:
     ) -> None:
         self.environment: Mapping[str, str] = {}
         self.gateways: WorkerGateways | None = None
+        self.keys: KeyRing | None = None
         self.pools = CodePools()
         self._config = config
         self._mesh = mesh
@@ -139,14 +141,13 @@ class RunWorkers:
             private = await stack.enter_async_context(cache.temporary_folder())
             if gateway is not None:
                 job = JobReader(code.run, partial(read_any_copy, self._mesh, code.run))
-                spec, project = await job.spec(), await job.project()
-                content: Callable[[], AsyncIterator[bytes]] = partial(job.project_content, project)
+                spec, project, content = await job.open_project(self.keys)
                 script = spec.script
                 variables = {"HOME": str(private), **await self._job_variables(code, spec, gateway, stack)}
                 private.mkdir(mode=0o700, exist_ok=True)
                 (private / ".env").write_bytes(project.outer_dotenv)
             else:
-                (project, content), script = await open_shipment(self._mesh, code, caller), code.script
+                (project, content), script = await open_shipment(self._mesh, code, caller, self.keys), code.script
             folder = private / f"project-{project.digest[:12]}"  # workers report the digest in the name
             await cache.checkout(project, content, folder)
             building = cache.environment(

@@ -53,7 +53,8 @@ from meshnode.workers.process_host import ProcessHost
 from meshnode.workers.protocol import Task
 
 if TYPE_CHECKING:
-    from meshnode.core.config.node import Config
+    from meshnode.cluster.security.keyring import KeyRing
+from meshnode.core.config.node import Config
 
 log = structlog.get_logger("meshnode.tasks")
 
@@ -414,6 +415,10 @@ class TaskService:
         pool = self._pool or await self._started()
         with within(self._spans, f"tool {name}"):
             return await pool.call_tool(name, args, timeout_s=timeout_s)
+
+    def decrypt_with(self, keys: KeyRing | None) -> None:
+        """Set the keys that open the settings of shipped projects."""
+        self._run_workers.keys = keys
 
     def price_by(self, price: Callable[[Iterable[Use]], None]) -> None:
         """Set the callback that prices a task's model usage."""

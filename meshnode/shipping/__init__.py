@@ -3,6 +3,7 @@
     collect_files       reads a folder and applies ignore rules
     secret_files        detects files that hold secrets
     dotenv_files        separates the settings in .env files from their secrets
+    sealing             encrypts those settings, and a job's exported variables, for storage
     bundle              path validation and size limits
     verified_files      writes a received file and checks its digest
     project             a folder's manifest, and its content as a stream

@@ -27,6 +27,7 @@ class Project(msgspec.Struct, frozen=True, omit_defaults=True):
     outer_dotenv: the settings of a `.env` above the folder. withheld: the variables removed from `.env` files.
     withheld_files: those that hold secrets. modified_ns: the modification times of files and folders.
     For a job: environment: its submitter's. key_names: the withheld variables that held a model vendor's key.
+    exported: the names in its `env` that come from the shell. sealed, sealed_files: in a stored one; see `sealing`.
     """
 
     files: list[File]
@@ -38,6 +39,9 @@ class Project(msgspec.Struct, frozen=True, omit_defaults=True):
     modified_ns: dict[str, int] = {}
     environment: ActiveEnvironment | None = None
     key_names: list[str] = []
+    exported: list[str] = []
+    sealed: bytes = b""
+    sealed_files: list[str] = []
 
     @property
     def digest(self) -> str:

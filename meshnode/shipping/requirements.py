@@ -24,6 +24,7 @@ from packaging.requirements import InvalidRequirement, Requirement
 from packaging.specifiers import SpecifierSet
 from packaging.utils import canonicalize_name
 
+from meshnode.core.text.redaction import url_secrets
 from meshnode.core.text.text_files import read_leniently
 from meshnode.errors import AppError
 from meshnode.shipping import package_files
@@ -291,6 +292,8 @@ def _warn_of_unused_files(needs: Requirements, folders: list[Path]) -> None:
     }
     used = {name.removesuffix(":") for name in needs.inputs if not name.endswith("setup.py")}
     names = {str(file.relative_to(needs.folder)) for file in found if file.name not in _OTHER_LANGUAGES}
+    for name in sorted(names - used):
+        _warn_of_credentials(needs, name, _text(needs.folder / name))
     if unused := sorted(names - used):
         whose = "the host's" if needs.active is None else "your"
         instead = "another file lists the packages" if needs.is_declared else f"{whose} own packages are used"
@@ -398,7 +401,17 @@ def _add_python(needs: Requirements, versions: str | None) -> None:
 
 def _add_text(needs: Requirements, name: str, text: str) -> None:
     needs.inputs[name] = hashlib.sha256(text.encode()).hexdigest()
+    _warn_of_credentials(needs, name, text)
     needs.meshnode_extras.update(re.findall(r"[\w-]+", " ".join(_MESHNODE_EXTRAS.findall(text))))
+
+
+def _warn_of_credentials(needs: Requirements, name: str, text: str) -> None:
+    warning = (
+        f"{name} has a credential in a URL, and is stored unencrypted, also in backups; "
+        f"move it to the hosts' pip or uv settings"
+    )
+    if warning not in needs.warnings and any("${" not in one for one in url_secrets(text)):
+        needs.warnings.append(warning)
 
 
 def _add_path(needs: Requirements, path: Path) -> None:

@@ -121,6 +121,7 @@ def submit(
 
         run_here(packed, node, out, as_json=as_json)
         return
+    _warn_of_older_hosts(packed, node)
     try:
         status = _upload(packed, node)
     except KeyboardInterrupt:
@@ -267,6 +268,16 @@ def _report_budget(packed: Package, node: MeshConnection | None) -> None:
         print_status(f"warning: the {what} has no budget: --reuse does not keep {dropped}; set one with --budget-usd")
     else:
         print_status(f"the {what} has no budget of its own; --budget-usd sets one")
+
+
+def _warn_of_older_hosts(packed: Package, node: MeshConnection) -> None:
+    from meshnode.shipping.sealing import SEALED_LEVEL, UNSEALED_WARNING, has_settings
+
+    with suppress(MeshError):  # the submission reports the problem
+        members = get(node, "/members?releases") if has_settings(packed.request.project) else []
+        hosts = (one for one in members if one.get("accepts_apps") and one["state"] != "left")
+        if older := [one["name"] for one in hosts if one.get("protocol_level", 0) < SEALED_LEVEL]:
+            print_status(f"warning: {UNSEALED_WARNING}: {', '.join(older)}")
 
 
 def _upload(packed: Package, node: MeshConnection) -> dict[str, Any]:

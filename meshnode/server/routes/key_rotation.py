@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 import msgspec
 from starlette.requests import Request
 from starlette.responses import Response
@@ -9,12 +11,15 @@ from starlette.routing import Route
 
 from consensus.machines.runs import UNFINISHED
 from meshnode.cluster.security.key_rotation import participants, rotate_key
+from meshnode.detached.chunks import read_part
+from meshnode.detached.shipment import MANIFEST, read_any_copy
 from meshnode.errors import InvalidInput
 from meshnode.gateway.http.request_body import parse_body
-from meshnode.jobs.parts import KIND
+from meshnode.jobs.parts import KIND, PROJECT
 from meshnode.server.node_protocol import ServedNode
 from meshnode.server.responses import json_response
 from meshnode.server.routes import node_of
+from meshnode.shipping.project import Project
 
 MAX_BODY_BYTES = 64 * 1024
 
@@ -60,11 +65,17 @@ async def _check_safe(node: ServedNode, excluded: set[str]) -> None:
             "on those that you exclude, or add --force"
         )
     runs = node.mesh.state.machine.runs
-    for run_id in [one.run_id for one in runs if one.spec.kind == KIND and one.status in UNFINISHED]:
-        if (await (await node.jobs.get(run_id)).stored.spec()).secrets:
+    for run_id, is_job in [(one.run_id, one.spec.kind == KIND) for one in runs if one.status in UNFINISHED]:
+        if is_job and (await (await node.jobs.get(run_id)).stored.spec()).secrets:
             raise InvalidInput(
                 f"job {run_id} has secrets under the current key, and could not restart without it; wait for it or "
                 "cancel it, or add --force"
+            )
+        manifest = await read_part(partial(read_any_copy, node.mesh, run_id), PROJECT if is_job else MANIFEST)
+        if manifest is not None and msgspec.json.decode(manifest, type=Project).sealed:
+            raise InvalidInput(
+                f"run {run_id} has variables or .env files under the current key, and could not restart without it; "
+                "wait for it or cancel it, or add --force"
             )
 
 

@@ -1,0 +1,135 @@
+"""Encrypts what a stored run has from its submitter's shell and `.env` files, with a key derived from the mesh key.
+
+Unlike a job's secrets, these settings are neither erased when it ends nor redacted.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import os
+from collections.abc import AsyncIterable, AsyncIterator, Iterable, Mapping
+from itertools import accumulate
+
+import msgspec
+from cryptography.exceptions import InvalidTag
+from msgspec.structs import replace
+
+from meshnode.cluster.security.keyfile import ID_BYTES
+from meshnode.cluster.security.keyring import KeyRing
+from meshnode.errors import InvalidInput, TooLarge
+from meshnode.mesh import Member
+from meshnode.shipping.bundle import File
+from meshnode.shipping.dotenv_files import is_dotenv
+from meshnode.shipping.project import Project
+from meshnode.shipping.secret_files import TEMPLATES
+
+NONCE_BYTES = 12
+MAX_DOTENV_BYTES = 1 << 20  # of all files together
+SEALED_LEVEL = 2  # the protocol level from which a host reads sealed settings, and a job's `workdir` and `score`
+#: Earlier releases ignore unknown fields, but fail a run that has this invalid path, and quote it.
+UPGRADE_MARK = File("/this run needs a newer meshnode; upgrade this host and resume it", 0, hashlib.sha256().digest())
+UNSEALED_WARNING = "the values from your shell and .env files are stored unencrypted until all hosts are upgraded"
+
+
+class _Settings(msgspec.Struct, frozen=True):
+    variables: dict[str, str] = {}
+    files: dict[str, bytes] = {}
+    executables: list[str] = []
+    outer_dotenv: bytes = b""
+
+
+def encrypt(ring: KeyRing, run_id: str, data: bytes) -> bytes:
+    """Return the key's id, a nonce and the ciphertext, which is bound to the run."""
+    key, nonce = ring.primary, os.urandom(NONCE_BYTES)
+    return key.short + nonce + key.storage_cipher().encrypt(nonce, data, run_id.encode())
+
+
+def decrypt(ring: KeyRing | None, run_id: str, data: bytes, what: str, advice: str) -> bytes:
+    """Undo `encrypt`. Raises InvalidInput, which names `what` and ends with the advice."""
+    key = None if ring is None else ring.get(data[:ID_BYTES])
+    if key is None:
+        raise InvalidInput(f"the mesh key that encrypted {what} was removed; {advice}")
+    nonce, sealed = data[ID_BYTES : ID_BYTES + NONCE_BYTES], data[ID_BYTES + NONCE_BYTES :]
+    try:
+        return key.storage_cipher().decrypt(nonce, sealed, run_id.encode())
+    except InvalidTag:
+        raise InvalidInput(f"{what} are damaged; {advice}") from None
+
+
+def older_hosts(members: Iterable[Member]) -> list[str]:
+    """Return the names of the hosts that may run a project, and cannot read a sealed one."""
+    return [
+        one.name for one in members if one.accepts_apps and one.state != "left" and one.protocol_level < SEALED_LEVEL
+    ]
+
+
+def has_settings(project: Project) -> bool:
+    """Whether a submitted project has anything to encrypt."""
+    return bool(project.exported or project.outer_dotenv or any(map(_is_settings_file, project.files)))
+
+
+class Sealer:
+    """Splits a submitted project into its settings and the rest. ring: None to store it as it is. Raises TooLarge."""
+
+    def __init__(self, project: Project, ring: KeyRing | None) -> None:
+        self._project, self._ring = project, ring if has_settings(project) else None
+        ends = zip(project.files, accumulate(one.size for one in project.files), strict=True)
+        self._files = [(one, end, bytearray()) for one, end in ends if self._ring and _is_settings_file(one)]
+        self.variable_names = project.exported if self._ring else []
+        self.size = project.size - sum(one.size for one, _, _ in self._files)  # of `content`
+        if project.size - self.size > MAX_DOTENV_BYTES:
+            raise TooLarge(f"the .env files may have {MAX_DOTENV_BYTES >> 20} MiB; exclude some in .meshnodeignore")
+
+    async def content(self, chunks: AsyncIterable[bytes]) -> AsyncIterator[bytes]:
+        """Yield the project's content without that of its `.env` files."""
+        offset = 0
+        async for chunk in chunks:
+            rest = chunk
+            for file, end, data in reversed(self._files):
+                start, stop = max(0, end - file.size - offset), max(0, end - offset)
+                if piece := chunk[start:stop]:
+                    data.extend(piece)
+                    rest = rest[:start] + rest[stop:]
+            offset += len(chunk)
+            if rest:
+                yield rest
+
+    def manifest(self, run_id: str, env: Mapping[str, str], *, needs_upgrade: bool = False) -> Project:
+        """Return the project to store, once `content` has ended. needs_upgrade: also if it has no settings."""
+        project, files = self._project, {one.path: bytes(data) for one, _, data in self._files}
+        if self._ring is not None:
+            variables = {name: env[name] for name in self.variable_names if name in env}
+            executables = [one.path for one, _, _ in self._files if one.executable]
+            settings = msgspec.msgpack.encode(_Settings(variables, files, executables, project.outer_dotenv))
+            sealed = encrypt(self._ring, run_id, settings)
+            project = replace(project, outer_dotenv=b"", sealed=sealed, sealed_files=list(files))
+        marks = [UPGRADE_MARK] if needs_upgrade or project.sealed else []
+        return replace(project, files=[*(one for one in project.files if one.path not in files), *marks])
+
+
+class OpenedProject:
+    """A stored project with its settings. variables: those from the submitter's shell. Raises InvalidInput."""
+
+    def __init__(self, stored: Project, ring: KeyRing | None, run_id: str) -> None:
+        settings = _Settings(outer_dotenv=stored.outer_dotenv)
+        if stored.sealed:
+            advice = "submit it again; `--reuse` keeps a job's responses"
+            data = decrypt(ring, run_id, stored.sealed, "the run's variables and .env files", advice)
+            settings = msgspec.msgpack.decode(data, type=_Settings)
+        files = [one for one in stored.files if one.path != UPGRADE_MARK.path] + [
+            File(path, len(data), hashlib.sha256(data).digest(), path in settings.executables)
+            for path, data in settings.files.items()
+        ]
+        self.project = replace(stored, files=files, outer_dotenv=settings.outer_dotenv, sealed=b"", sealed_files=[])
+        self.variables, self._rest = settings.variables, b"".join(settings.files.values())
+
+    async def content(self, stored: AsyncIterable[bytes]) -> AsyncIterator[bytes]:
+        """Yield the content of `project`, given that of the stored one."""
+        async for chunk in stored:
+            yield chunk
+        if self._rest:
+            yield self._rest
+
+
+def _is_settings_file(file: File) -> bool:
+    return file.size > 0 and is_dotenv(file.path) and not file.path.endswith(TEMPLATES)
