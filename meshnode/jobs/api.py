@@ -54,7 +54,7 @@ from meshnode.jobs.sweeps import grid
 from meshnode.jobs.sweeps.handle import SweepHandle, remove_ended_budgets
 from meshnode.jobs.sweeps.reports import serve_reports
 from meshnode.jobs.terms import prices_part
-from meshnode.jobs.workspace import remove_leftovers
+from meshnode.jobs.workspace import JOB_VARIABLE, remove_leftovers
 from meshnode.mesh import Mesh
 from meshnode.models.limits.run_budget import commit_budget, within_budget
 from meshnode.shipping.project import project_chunks
@@ -178,7 +178,10 @@ class Jobs:
     ) -> Package:
         words = [os.fspath(word) for word in ([command] if isinstance(command, str | os.PathLike) else command)]
         root = None if folder is None else Path(folder)
-        return await asyncio.to_thread(package, words, root, options, self._site().known_secrets())
+        packed = await asyncio.to_thread(package, words, root, options, self._site().known_secrets())
+        for warning in () if JOB_VARIABLE in os.environ else packed.warnings:
+            log.warning(warning)
+        return packed
 
     async def _check_sweep(self, sweep: SweepHandle, request: JobRequest, count: int) -> None:
         self._placement_for(request)
@@ -215,6 +218,11 @@ class Jobs:
         if keys is None or not has_host:
             options = " or ".join(["--here"] * (not request.each) + ["--wait-for-host"] * (keys is not None))
             raise Unreachable(no_host(self._mesh, request.tags) + (options and f", or add {options}"))
+        if request.workdir and (older := older_hosts(self._mesh.members())):
+            raise InvalidInput(
+                f"a job in a subfolder needs a newer meshnode on all hosts; upgrade {', '.join(older)}, "
+                f"or submit it from the top folder"
+            )
         return placement, keys
 
     async def _submit(
@@ -439,7 +447,8 @@ async def _deltas(
         yield Delta(parts=[part])
     if missing:
         raise InvalidInput("the job's files do not have the sizes that its project lists; submit it again")
-    yield Delta(parts=[json_part(parts.PROJECT, sealer.manifest(run.run_id, request.env))])
+    manifest = sealer.manifest(run.run_id, request.env, needs_upgrade=bool(request.workdir))
+    yield Delta(parts=[json_part(parts.PROJECT, manifest)])
     if reused is not None:
         if versions := await reused.part(parts.VERSIONS):
             yield Delta(parts=[Part(parts.VERSIONS, versions)])

@@ -53,7 +53,7 @@ from meshnode.jobs.results import AttemptResults
 from meshnode.jobs.terms import stored_terms
 from meshnode.jobs.unstored import UnstoredFolders
 from meshnode.jobs.verdict import JobVerdict, caveats
-from meshnode.jobs.workspace import TAGS_VARIABLE, Workspace, home_variables, install_hooks
+from meshnode.jobs.workspace import TAGS_VARIABLE, WORKDIR_VARIABLE, Workspace, home_variables, install_hooks
 from meshnode.mesh import Mesh
 from meshnode.models.gateway_address import KEY_VARIABLE
 from meshnode.models.limits.run_budget import account_of_run
@@ -304,6 +304,7 @@ class Execution:
             **(home_variables() if self._site.is_submitters else {}),
             **self._site.mesh_variables(),
             TAGS_VARIABLE: json.dumps(spec.tags),
+            **({WORKDIR_VARIABLE: spec.workdir} if spec.workdir else {}),
             CHECKPOINT_VARIABLE: str(self._checkpoint_at),
             **environment.variables,
             **spec.env,
@@ -314,13 +315,13 @@ class Execution:
         command = spec.command
         if spec.script is not None:
             command = (
-                notebook_command(environment, spec.script)
+                notebook_command(environment, command[0])
                 if _is_notebook(spec.script)
                 else [environment.python, *command]
             )
         return Launch(
             command=command,
-            folder=workspace.project,
+            folder=workspace.project / spec.workdir,
             environment=variables,
             writable=[workspace.root, workspace.temporary],
             max_bytes=self._site.max_bytes,

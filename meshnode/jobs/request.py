@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import math
 import os
+import posixpath
 import re
 import shlex
 import shutil
 import sys
-from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, TypedDict
 
@@ -21,13 +22,15 @@ from meshnode.core.text.redaction import Redaction
 from meshnode.core.text.text_files import encoding_of
 from meshnode.errors import InvalidInput, TooLarge
 from meshnode.evaluation.options import is_run_name
-from meshnode.jobs.exported_variables import named_variables
+from meshnode.jobs.exported_variables import left_behind, named_variables
 from meshnode.jobs.kept_files import KeptFiles
+from meshnode.jobs.named_paths import IN_PLACE, NamedPaths, abbreviated, possible_paths, withheld_reason, working_folder
 from meshnode.jobs.parts import JobSpec, Restart
 from meshnode.jobs.sweeps import grid
 from meshnode.jobs.terms import checked_prices
 from meshnode.models.limits.run_budget import budget_limit
 from meshnode.shipping.active_environment import find_environment, shell_interpreters
+from meshnode.shipping.bundle import check_path
 from meshnode.shipping.collect_files import IGNORE_FILE, read_chunks
 from meshnode.shipping.dotenv_files import dotenv_above, is_dotenv, is_model_key, is_secret, read_variables
 from meshnode.shipping.imports import Imports, Need, find_imports
@@ -36,6 +39,7 @@ from meshnode.shipping.saved_results import result_filter
 from meshnode.shipping.secret_files import TEMPLATES, SecretDetector
 
 MAX_ARGUMENT_BYTES = 128 << 10  # the command and all variables together
+MAX_NAMED = 8  # variables or files in a warning
 ECONOMY_FOR_S = 8 * 3600.0
 _SCRIPTS = (".py", ".ipynb")
 _VARIABLE = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
@@ -84,7 +88,7 @@ class JobOptions(TypedDict, total=False):
 class JobRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
     """A job without the content of its files. command: run in the project's folder. The rest are `JobOptions`.
 
-    each: for a sweep, its values by name.
+    each: for a sweep, its values by name. workdir: a subfolder of the project in which the command runs instead.
     """
 
     command: list[str]
@@ -108,14 +112,15 @@ class JobRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     notify: str | None = None
     by: str | None = None
     each: dict[str, list[str]] = {}
+    workdir: str = ""
 
     def __repr__(self) -> str:
         return f"JobRequest({self.title!r})"  # without the secrets
 
     @property
     def script(self) -> str | None:
-        """The Python file or notebook that the command starts with, if any."""
-        return self.command[0] if self.command[0].endswith(_SCRIPTS) else None
+        """The Python file or notebook that the command starts with, if any, relative to the project."""
+        return _from_top(self.workdir, self.command[0]) if self.command[0].endswith(_SCRIPTS) else None
 
     @property
     def title(self) -> str:
@@ -152,6 +157,11 @@ class JobRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
         if not self.command or not self.command[0]:
             raise InvalidInput("a job needs a command; give a script, or a program and its arguments")
         self.project.check()
+        if self.workdir:
+            check_path(self.workdir)
+            paths = (*(one.path for one in self.project.files), *(f"{one}/" for one in self.project.folders))
+            if not any(path.startswith(f"{self.workdir}/") for path in paths):
+                raise InvalidInput(f"the working folder {self.workdir} is not sent; see {IGNORE_FILE}")
         if self.script is not None and all(one.path != self.script for one in self.project.files):
             raise InvalidInput(f"{self.script} is not among the job's files; if it is ignored, see {IGNORE_FILE}")
         if self.script is not None and self.script.endswith(".ipynb") and len(self.command) > 1:
@@ -199,6 +209,7 @@ class Package:
     """A checked request, the folder that has its files, and the paths there that are not shipped.
 
     passed, withheld: the exported variables that the project names, which the job gets or does not get.
+    warnings: on anything else that the command has here, and will lack as a job.
     """
 
     request: JobRequest
@@ -206,13 +217,14 @@ class Package:
     excluded: list[str]
     passed: Sequence[str] = ()
     withheld: Sequence[str] = ()
+    warnings: Sequence[str] = ()
 
     def dotenv_variables(self) -> dict[str, str]:
         """Return the variables of the project's `.env` files. The file that `load_dotenv()` finds takes precedence."""
         paths = [*(one.path for one in self.request.project.files), *self.excluded]
         files = [self.folder / path for path in paths if is_dotenv(path) and not path.endswith(TEMPLATES)]
         files += filter(None, [dotenv_above(self.folder)])
-        searched = (self.folder / (self.request.script or "script")).parents
+        searched = (self.folder / (self.request.script or _from_top(self.request.workdir, "script"))).parents
         files.sort(key=lambda file: (file.parent in searched, file.name == ".env", len(file.parts)))
         return {name: value for file in files for name, value in read_variables(file).items() if value}
 
@@ -229,7 +241,8 @@ def package(
 ) -> Package:
     """Find the files of a command. Blocks. Raises InvalidInput or TooLarge.
 
-    folder: the one to ship and run in; by default the current one, or the script's own if it lies elsewhere.
+    folder: the one to ship; by default the current one, or the script's own if it lies elsewhere. The job runs in it,
+    or in the current folder below it if the command's paths start there.
     known: this host's secrets; no file that holds one is shipped. settings: the names of secrets, such as a
     model's name in an `--env-file`, whose values other files may contain. out: the folder for the job's results.
     python: the submitter's interpreter; None for that of this shell.
@@ -242,9 +255,10 @@ def package(
     except msgspec.ValidationError as error:
         raise InvalidInput(f"a job's options are invalid: {error}") from None
     root = (folder or Path()).resolve()
+    workdir = working_folder(words, root) if words and folder is not None else ""
     if words:
-        root, words = _locate(words, root, is_fixed=folder is not None)
-        _check_script_format(root, words)
+        root, words = _locate(words, root, workdir, is_fixed=folder is not None)
+        _check_script_format(root / workdir, words)
     if folder is None and Path(os.path.realpath(os.path.expanduser("~"))).is_relative_to(root):
         raise InvalidInput(
             f"this would send {root} with all of your home folder; "
@@ -252,21 +266,49 @@ def package(
         )
     known = known or ConfiguredSecrets()
     known.values.update(value for name, value in request.secrets.items() if name not in settings)
-    filled = [word for _, one in request.members() for word in one.command[1:]] if request.each else []
-    is_result = result_filter(root, out, [*words, *dict.fromkeys(filled)])
-    project, excluded = scan_project(root, known, may_be_empty=True, secret_names=request.secrets, is_result=is_result)
-    request = msgspec.structs.replace(
-        request, command=words, project=project, keep=[_as_in_job(one, root) for one in request.keep]
+    jobs = [one for _, one in request.members()] if request.each else [request]
+    arguments = dict.fromkeys(word for one in jobs for word in possible_paths(one.command, one.env.values()))
+    named = NamedPaths(arguments, root, root / workdir, [*filter(None, [out]), *map(Path, request.keep)])
+    from_top = [_from_top(workdir, word) if os.path.isfile(root / workdir / word) else word for word in words]
+    is_result = result_filter(root, out, [*from_top, *arguments, *named.inside])
+    project, excluded = scan_project(
+        root, known, may_be_empty=True, secret_names=request.secrets, is_result=is_result, named=named.inside
     )
+    keep = [_as_in_job(one, root, workdir) for one in request.keep]
+    request = msgspec.structs.replace(request, command=words, project=project, keep=keep, workdir=workdir)
     request.check()
-    if words[0].startswith("./") and all(one.path != words[0][2:] for one in project.files):
+    if words[0].startswith("./") and all(one.path != posixpath.normpath(from_top[0]) for one in project.files):
         raise InvalidInput(f"{words[0]} is not among the job's files; if it is ignored, see {IGNORE_FILE}")
-    imports = find_imports(root, words, {one.path for one in project.files})
+    warnings = named.check(project, excluded)
+    imports = find_imports(root, from_top, {one.path for one in project.files})
     _check_imports(imports, project, excluded)
     if request.script or words[0].startswith("./") or shutil.which(words[0]):  # otherwise only its host has the program
         interpreters = [python] if python else shell_interpreters(root, is_script=request.script is not None)
         project = msgspec.structs.replace(project, environment=find_environment(interpreters, root, words[0], imports))
-    return _with_variables(Package(msgspec.structs.replace(request, project=project), root, excluded), known)
+    packed = _with_variables(Package(msgspec.structs.replace(request, project=project), root, excluded), known)
+    return replace(packed, warnings=[*warnings, *_left_behind(packed)])
+
+
+def _from_top(workdir: str, path: str) -> str:
+    """Return a path that starts at a job's working folder, relative to its project."""
+    return posixpath.normpath(posixpath.join(workdir, path)) if workdir else path
+
+
+def _left_behind(packed: Package) -> Iterator[str]:
+    """Yield a warning for the withheld files, the unnamed variables and the Git repository."""
+    request, files = packed.request, packed.request.project.withheld_files
+    yield from (f"{path} {withheld_reason(path)}" for path in files[:MAX_NAMED])
+    if files[MAX_NAMED:]:
+        yield f"also withheld for that reason: {', '.join(files[MAX_NAMED:])}"
+    packages = [*request.command[:3], *(active.imported if (active := request.project.environment) else ())]
+    if names := left_behind([*request.env, *request.secrets, *packed.withheld], packages):
+        yield (
+            f"these variables stay behind, because the project's files do not name them: "
+            f"{abbreviated(names, MAX_NAMED)}; pass one with --env or --secret, or {IN_PLACE}"
+        )
+    is_sent = any(one.path.startswith(".git/") for one in request.project.files)
+    if not is_sent and any(os.path.exists(above / ".git") for above in (packed.folder, *packed.folder.parents)):
+        yield f"the job gets no Git repository; if it uses Git, {IN_PLACE}"
 
 
 def _check_imports(imports: Imports, project: Project, excluded: Sequence[str]) -> None:
@@ -306,12 +348,12 @@ def _with_variables(packed: Package, known: ConfiguredSecrets) -> Package:
     return Package(request, packed.folder, packed.excluded, list(passed), withheld)
 
 
-def _as_in_job(path: str, root: Path) -> str:
+def _as_in_job(path: str, root: Path, workdir: str) -> str:
     """Return how a job names a path of this machine. A shell has already expanded any `~`."""
     for folder, name in ((root, "."), (Path(os.path.expanduser("~")), "~")):
         if Path(path).is_relative_to(folder):
             return f"{name}/{Path(path).relative_to(folder)}"
-    return path
+    return path if path.startswith("~/") or not path else _from_top(workdir, path)
 
 
 def _check_script_format(root: Path, words: list[str]) -> None:
@@ -328,8 +370,8 @@ def _check_script_format(root: Path, words: list[str]) -> None:
         raise InvalidInput(f"{name} has Windows line ends (CRLF), so it cannot run; save it with LF, or use dos2unix")
 
 
-def _locate(words: list[str], root: Path, *, is_fixed: bool) -> tuple[Path, list[str]]:
-    """Return the folder to ship, and the command with its script relative to that folder."""
+def _locate(words: list[str], root: Path, workdir: str, *, is_fixed: bool) -> tuple[Path, list[str]]:
+    """Return the folder to ship, and the command with its script relative to the working folder."""
     first, is_script = words[0], words[0].endswith((*_SCRIPTS, ".sh"))
     file = next((one for one in (root / first, Path(first)) if one.is_file()), None)
     if not is_script and (file is None or Path(first).is_absolute()):
@@ -343,7 +385,7 @@ def _locate(words: list[str], root: Path, *, is_fixed: bool) -> tuple[Path, list
         if is_fixed:
             raise InvalidInput(f"{first} is outside {root}, the folder to ship; move it there")
         root = file.parent
-    relative = file.relative_to(root).as_posix()
+    relative = os.path.relpath(file, root / workdir)
     if first.endswith(_SCRIPTS):
         return root, [relative, *words[1:]]
     if file.stat().st_mode & 0o100:

@@ -35,6 +35,7 @@ from meshnode.shipping.overlay import Environment
 STARTUP = Path(__file__).with_name("startup")
 JOB_VARIABLE = "_MESHNODE_JOB"
 FOLDER_VARIABLE = "_MESHNODE_JOB_FOLDER"
+WORKDIR_VARIABLE = "_MESHNODE_JOB_WORKDIR"  # only if that is a subfolder
 SEED_VARIABLE = "_MESHNODE_JOB_SEED"
 TAGS_VARIABLE = "_MESHNODE_JOB_TAGS"  # as JSON
 #: These describe the host. Nothing else of the node's environment reaches a job.

@@ -16,7 +16,7 @@ from meshnode.detached.messages import ExchangeDecision
 from meshnode.errors import UnknownMethod
 from meshnode.jobs.startup._meshnode_evaluations import report_result
 from meshnode.jobs.startup._meshnode_redirect import GATEWAY_VARIABLE
-from meshnode.jobs.workspace import FOLDER_VARIABLE, JOB_VARIABLE, TAGS_VARIABLE
+from meshnode.jobs.workspace import FOLDER_VARIABLE, JOB_VARIABLE, TAGS_VARIABLE, WORKDIR_VARIABLE
 from meshnode.mesh import Mesh
 from meshnode.models.job_relay import JobRelay
 from meshnode.models.service import Models
@@ -79,7 +79,7 @@ class JobSelections:
 
 
 def _location_in_job(app: App) -> str | None:
-    if app.location is None or is_unguarded(app.location):
+    if app.location is None or is_unguarded(app.location) or WORKDIR_VARIABLE in os.environ:  # workers run at the top
         return None
     module, _, attribute = app.location.rpartition(":")
     if not module.endswith(".py"):

@@ -15,7 +15,7 @@ import os
 import stat
 from collections.abc import Callable, Collection, Iterator
 from dataclasses import dataclass, field
-from pathlib import Path
+from pathlib import Path, PurePosixPath
 
 from pathspec import GitIgnoreSpec
 
@@ -84,6 +84,7 @@ __pycache__/
 !Pipfile.lock
 !.python-version
 """
+_DEFAULTS = GitIgnoreSpec.from_lines(DEFAULT_IGNORES.splitlines())
 #: A folder that holds one of these is a virtual environment, or a node's data.
 _MARKS = ("pyvenv.cfg", "identity.key")
 
@@ -94,10 +95,12 @@ class Layout:
 
     secret_names: variables to withhold from `.env` files, whatever their values.
     is_result: tells an earlier job's result by its path and status. It is sent only if `.meshnodeignore` includes it.
+    named: files and folders to send even if Git ignores them.
     """
 
     secret_names: Collection[str] = ()
     is_result: Callable[[str, os.stat_result], bool] | None = None
+    named: Collection[str] = ()
     folders: list[str] = field(default_factory=list)
     links: dict[str, str] = field(default_factory=dict)
     outer_dotenv: bytes = b""
@@ -129,7 +132,7 @@ def collect(
         raise InvalidInput(f"{folder}: no such folder")
     root = folder.resolve()
     secrets = secrets or ConfiguredSecrets()
-    rules = _IgnoreRules(root, secrets.state_folders)
+    rules = _IgnoreRules(root, secrets.state_folders, layout.named if layout else ())
     found: list[tuple[str, Path, os.stat_result]] = []
     size = 0
     for path, real, status in _walk(root, "", rules, layout):
@@ -188,6 +191,16 @@ def _dotenv_files(
     return [file_of(path, settings_of(root / path)) for path in paths]
 
 
+def is_ignored_by_default(path: str) -> bool:
+    """Whether a path is that of a key or of a tool's own files. Folders end with "/"."""
+    return bool(_DEFAULTS.check_file(path).include)
+
+
+def listed_exclusions(root: Path) -> set[str]:
+    """Return the lines of `.meshnodeignore` as paths, to tell whether it excludes something by its exact path."""
+    return {os.path.normpath(line.strip().lstrip("/")) for line in read_leniently(root / IGNORE_FILE).splitlines()}
+
+
 def _own_state(folders: Collection[Path]) -> set[str]:
     """Return the real paths of meshnode's state on this machine: its folders, and a run store outside them."""
     paths: list[str | Path] = [*folders, "~/.local/state/meshnode", os.environ.get(DIRECTORY_VARIABLE, "")]
@@ -215,12 +228,13 @@ def _detector(root: Path, included: list[str], excluded: list[str], secrets: Con
 class _IgnoreRules:
     """The ignore rules of an app folder."""
 
-    def __init__(self, root: Path, state_folders: Collection[Path]) -> None:
+    def __init__(self, root: Path, state_folders: Collection[Path], named: Collection[str]) -> None:
+        self._named = set(named)
+        self._above_named = {f"{folder}/" for path in named for folder in PurePosixPath(path).parents}
         self.left_out: list[str] = []
         self._state = _own_state(state_folders)
         self._root = root
         self._own = _spec_of(root / IGNORE_FILE)
-        self._ours = GitIgnoreSpec.from_lines(DEFAULT_IGNORES.splitlines())
         self._gits: dict[Path, GitIgnoreSpec | None] = {}
         self._top = next((above for above in (root, *root.parents) if (above / ".git").exists()), root)
 
@@ -245,7 +259,7 @@ class _IgnoreRules:
 
     def ignored_folders(self, path: str) -> Iterator[str]:
         """Yield an excluded folder and those in it, except for tools' own, and those below one of `.meshnodeignore`."""
-        if not self._is_state(path) and not self._ours.check_file(path).include:
+        if not self._is_state(path) and not is_ignored_by_default(path):
             yield path
             if not self.is_excluded_by_user(path):
                 with contextlib.suppress(OSError), os.scandir(self._root / path) as entries:
@@ -264,10 +278,18 @@ class _IgnoreRules:
     def _excludes(self, path: str) -> bool:
         if self._is_state(path):
             return True
-        for spec, relative in ((self._own, path), (self._ours, path), *self._git(path)):
+        gits = () if self._is_named(path) else self._git(path)
+        for spec, relative in ((self._own, path), (_DEFAULTS, path), *gits):
             if spec is not None and (ignored := spec.check_file(relative).include) is not None:
                 return ignored
         return False
+
+    def _is_named(self, path: str) -> bool:
+        """Whether a path is named, or lies above or below a named one."""
+        whole = PurePosixPath(path)
+        return bool(self._named) and (
+            path in self._above_named or not self._named.isdisjoint(map(str, (whole, *whole.parents)))
+        )
 
     def _git(self, path: str) -> Iterator[tuple[GitIgnoreSpec | None, str]]:
         """Yield each .gitignore that applies to a path, nearest first, with the path relative to it."""

@@ -77,12 +77,13 @@ def scan_project(
     may_be_empty: bool = False,
     secret_names: Collection[str] = (),
     is_result: Callable[[str, os.stat_result], bool] | None = None,
+    named: Collection[str] = (),
 ) -> tuple[Project, list[str]]:
     """Return a folder's manifest, and the paths left out: first those that hold secrets, then the ignored ones.
 
-    secret_names, is_result: see `Layout`. Raises InvalidInput, or TooLarge before reading any content.
+    secret_names, is_result, named: see `Layout`. Raises InvalidInput, or TooLarge before reading any content.
     """
-    layout = Layout(secret_names, is_result)
+    layout = Layout(secret_names, is_result, named)
     files, excluded = collect(
         folder, secrets, MAX_PROJECT_FILES, MAX_PROJECT_BYTES, with_data=False, may_be_empty=may_be_empty, layout=layout
     )

@@ -6,13 +6,20 @@ import asyncio
 import contextlib
 import errno
 import os
+import re
 import sys
+import tomllib
 import uuid
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Collection, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
+from importlib.metadata import PathDistribution
 from pathlib import Path
 
+from packaging.requirements import Requirement
+from packaging.utils import canonicalize_name
+
+from meshnode.core.text.text_files import read_leniently
 from meshnode.errors import AppError, InvalidInput, MeshError, StorageError
 from meshnode.shipping.active_environment import ActiveEnvironment
 from meshnode.shipping.disk_cache import DiskCache, run_to_completion
@@ -212,11 +219,40 @@ def _shortfall(needs: Requirements, active: ActiveEnvironment | None, entry: Pat
             f"this host cannot reproduce your environment: it gets {', '.join(needed)}; "
             f"list versions or wheels that it can install in requirements.txt, or add --here"
         )
-    listed = list(differences.values())
+    builds = {
+        name: f"{name} {found[name][0]} instead of {version}"
+        for name, version in active.packages.items()
+        if "+" in version and name in wanted and name in found and found[name][0] != version
+    }
+    listed = list((builds | _dropped_extras(needs, wanted, found) | differences).values())
     if needs.python == sys.executable and active.minor != (own := "{}.{}".format(*sys.version_info)):
         listed.insert(0, f"Python {own} instead of {active.minor}")
     more = f" and {len(listed) - 10} more differences" if len(listed) > 10 else ""
     return f"unlike your environment, the job has {', '.join(listed[:10])}{more}" if listed else ""
+
+
+def _dropped_extras(
+    needs: Requirements, wanted: Collection[str], found: Mapping[str, tuple[str, Path]]
+) -> dict[str, str]:
+    """Describe, by name, the missing packages of each extra that the submitter has installed in full."""
+    if all(name in found for name in wanted):
+        return {}
+    extras: dict[str, list[str]] = {}
+    for package, (_, info) in found.items():
+        for line in PathDistribution(info).requires or ():
+            for extra in re.findall(r"""extra *== *["']([^"']+)""", line):
+                extras.setdefault(f"{package}[{extra}]", []).append(line)
+    with contextlib.suppress(ValueError, LookupError, TypeError, AttributeError):
+        project = tomllib.loads(read_leniently(needs.base / "pyproject.toml"))["project"]
+        extras |= {f"{project['name']}[{extra}]": lines for extra, lines in project["optional-dependencies"].items()}
+    dropped = {}
+    for extra, lines in extras.items():
+        with contextlib.suppress(ValueError, LookupError):
+            context, required = {"extra": extra.partition("[")[2][:-1]}, map(Requirement, lines)
+            names = [canonicalize_name(one.name) for one in required if not one.marker or one.marker.evaluate(context)]
+            if all(name in wanted for name in names):
+                dropped |= {str(name): f"no {name} of {extra}" for name in names if name not in found}
+    return dropped
 
 
 def _name_of(needs: Requirements) -> str:

@@ -30,6 +30,7 @@ from meshnode.evaluation.request import KIND as EVALUATION
 from meshnode.evaluation.results import EvaluationResult, Progress, row_with_its_run
 from meshnode.evaluation.table_export import plain
 from meshnode.evaluation.variant_race import RaceProgress
+from meshnode.jobs.named_paths import withheld_reason
 from meshnode.node import Node
 from meshnode.optimization.demos.request import KIND as SELECTION
 from meshnode.optimization.history import KIND as OPTIMIZATION
@@ -193,6 +194,8 @@ class InProcessProgramClient(ProgramClient):
 def _scan(app: str) -> Shipment:
     shipment = scan_shipment(app, Path(), local_secrets(MeshConnection(), dry_run=True))
     print_status(describe_shipment(shipment.project.files, shipment.left_out))
+    for path in shipment.project.withheld_files:
+        print_status(f"warning: {path} {withheld_reason(path)}")
     if shipment.project.withheld:
         print_status(f"withheld from .env: {', '.join(shipment.project.withheld)}")
     return shipment

@@ -66,7 +66,12 @@ if TYPE_CHECKING:
 @click.option("--economy", is_flag=True, help="Pay less and wait longer: use flex tiers and prompt caches.")
 @click.option("--economy-for", metavar="DURATION", help="Like --economy, but stop waiting after this long. [8h]")
 @notify_option
-@click.option("--folder", metavar="DIR", type=FILE, help="The folder to ship and run in. [.]")
+@click.option(
+    "--folder",
+    metavar="DIR",
+    type=FILE,
+    help="The folder to ship. A script in a subfolder, submitted from there, runs there. [.]",
+)
 @click.option("--here", is_flag=True, help="Run the job in the foreground on this machine. No mesh is needed.")
 @no_mesh_option("--here")
 @click.option(
@@ -219,6 +224,8 @@ def _report(packed: Package, *, shows_log: bool) -> None:
 
     request = packed.request
     print_status(describe_shipment(request.project.files, packed.excluded))
+    if packed.folder in Path.cwd().parents:
+        print_status(f"the job starts in {packed.folder / request.workdir}")
     if withheld := [name for name in request.project.withheld if name not in request.secrets | request.env]:
         print_status(
             f"withheld from .env: {', '.join(withheld)}; the mesh's models need no key, "
@@ -230,6 +237,8 @@ def _report(packed: Package, *, shows_log: bool) -> None:
         print_status(f"withheld from your environment: {', '.join(packed.withheld)}; --secret NAME passes one")
     if request.project.key_names:
         print_status(f"set to the job's key for the mesh's models: {', '.join(request.project.key_names)}")
+    for warning in packed.warnings:
+        print_status(f"warning: {warning}")
     if (active := request.project.environment) is None:
         print_status("your environment lacks what the command needs, so the project or its host decides the packages")
     else:
