@@ -218,11 +218,9 @@ class Jobs:
         if keys is None or not has_host:
             options = " or ".join(["--here"] * (not request.each) + ["--wait-for-host"] * (keys is not None))
             raise Unreachable(no_host(self._mesh, request.tags) + (options and f", or add {options}"))
-        if request.workdir and (older := older_hosts(self._mesh.members())):
-            raise InvalidInput(
-                f"a job in a subfolder needs a newer meshnode on all hosts; upgrade {', '.join(older)}, "
-                f"or submit it from the top folder"
-            )
+        if (request.workdir or request.score) and (older := older_hosts(self._mesh.members())):
+            what = "starting in a subfolder" if request.workdir else "--score"
+            raise InvalidInput(f"{what} needs a newer meshnode on all hosts; upgrade {', '.join(older)}")
         return placement, keys
 
     async def _submit(
@@ -447,7 +445,7 @@ async def _deltas(
         yield Delta(parts=[part])
     if missing:
         raise InvalidInput("the job's files do not have the sizes that its project lists; submit it again")
-    manifest = sealer.manifest(run.run_id, request.env, needs_upgrade=bool(request.workdir))
+    manifest = sealer.manifest(run.run_id, request.env, needs_upgrade=bool(request.workdir or request.score))
     yield Delta(parts=[json_part(parts.PROJECT, manifest)])
     if reused is not None:
         if versions := await reused.part(parts.VERSIONS):

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable
+from itertools import groupby
 from pathlib import Path
 from typing import BinaryIO
 
-from meshnode.jobs.startup._meshnode_evaluations import MAX_REPORT_BYTES
+from meshnode.jobs.startup._meshnode_evaluations import MAX_REPORT_BYTES, OPTIMIZING
 from meshnode.runs.score_history import ScoreRecorder
 from meshnode.storage.runs import Checkpoint
 
@@ -16,11 +17,16 @@ MAX_READS = 16  # per call, so that a script that floods the file cannot hold up
 
 
 class EvaluationFile:
-    """The reports of one attempt. stored: the history of earlier attempts. Methods block, and are thread-safe."""
+    """The reports of one attempt. Methods block, and are thread-safe.
 
-    def __init__(self, stored: Checkpoint | None) -> None:
+    stored: the history of earlier attempts. score_from: the job's `--score`, if it has one.
+    """
+
+    def __init__(self, stored: Checkpoint | None, score_from: str = "") -> None:
         self._recorder = ScoreRecorder(stored)
-        self.summary = self._recorder.history.summary()
+        self._recorder.history.score_from, self._recorder.history.score = score_from, None
+        self._is_unstored = bool(score_from)
+        self.summary = self._recorder.history.job_summary()
         self._file: BinaryIO | None = None
         self._incomplete = b""
         self._lock = threading.Lock()
@@ -33,17 +39,23 @@ class EvaluationFile:
     def collect(self, redact: Callable[[str], str]) -> Checkpoint | None:
         """Read the new reports, and return the history to store if they have changed it."""
         with self._lock:
-            has_changed = False
+            has_changed, self._is_unstored = self._is_unstored, False
             for _ in range(MAX_READS):
                 if self._file is None or not (data := self._file.read(READ_BYTES)):
                     break
                 *lines, rest = (self._incomplete + data).split(b"\n")
                 self._incomplete = rest[:MAX_REPORT_BYTES]
-                has_changed |= self._recorder.add(lines, redact)
+                for is_mark, group in groupby(lines, OPTIMIZING.__eq__):
+                    has_changed |= self._recorder.note_optimizer() if is_mark else self._recorder.add(group, redact)
             if not has_changed:
                 return None
-            self.summary = self._recorder.history.summary()
+            self.summary = self._recorder.history.job_summary()
             return self._recorder.history.checkpoint()
+
+    def set_score(self, score: float) -> None:
+        """Give `--score` its value, which the next `collect` returns."""
+        with self._lock:
+            self._recorder.history.score, self._is_unstored = score, True
 
     def close(self) -> None:
         """Close the file."""

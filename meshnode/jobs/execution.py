@@ -31,7 +31,7 @@ from meshnode.detached.children import CHECKPOINT_VARIABLE
 from meshnode.detached.copy_writer import CopyWriter
 from meshnode.detached.messages import LiveProgress
 from meshnode.detached.ownership import is_final
-from meshnode.errors import AppError, MeshError, StorageError
+from meshnode.errors import AppError, InvalidInput, MeshError, StorageError
 from meshnode.evaluation.spending import spent_on
 from meshnode.jobs import parts
 from meshnode.jobs.attempt import Attempt, ReplayReport
@@ -50,6 +50,7 @@ from meshnode.jobs.replay.shared_attempt import SharedAttempt
 from meshnode.jobs.result_list import UnstoredFiles
 from meshnode.jobs.result_parts import ResultParts
 from meshnode.jobs.results import AttemptResults
+from meshnode.jobs.score_file import read_score
 from meshnode.jobs.terms import stored_terms
 from meshnode.jobs.unstored import UnstoredFolders
 from meshnode.jobs.verdict import JobVerdict, caveats
@@ -172,7 +173,7 @@ class Execution:
         )
         self._state.receipt = before.receipt
         stored = await self._writer.store.call(lambda store: store.load_checkpoint(self._run_id))
-        self._evaluations = EvaluationFile(stored)
+        self._evaluations = EvaluationFile(stored, self._spec.score or "")
         self._verdict = JobVerdict(before)
         if self._verdict.is_stalled or (before.is_running and self._spec.restart == "never"):
             self._state = before
@@ -218,6 +219,8 @@ class Execution:
             launch = self._launch(environment, keys | secrets, gateway)
             command = partial(run_command, launch, self._log, lambda: not self._writer.is_lost)
             ending = await self._run_watched(attempt, gateway, command)
+            if spec.score and self._has_succeeded:
+                await self._read_score(spec.score, project)
         await self._conclude(ending, gateway)
 
     async def _attempt(self, secrets: Mapping[str, str]) -> Attempt:
@@ -256,6 +259,14 @@ class Execution:
         self._state.exit_code = ending.code
         if ending.reason:
             raise AppError(ending.reason)
+
+    async def _read_score(self, option: str, project: Project) -> None:
+        try:
+            score = await asyncio.to_thread(read_score, option, self._workspace.project, self._spec.workdir, project)
+            await asyncio.to_thread(self._evaluations.set_score, score)
+        except InvalidInput as error:
+            self._warn(problem := f"no score: {error}; check --score")
+            self._state.warning = "; ".join(filter(None, (self._state.warning, problem)))
 
     async def _warn_of_unseen_requests(self) -> None:
         mesh = self._site.mesh

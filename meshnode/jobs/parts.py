@@ -35,7 +35,7 @@ class JobSpec(msgspec.Struct, frozen=True, kw_only=True):
 
     command: its arguments. script: the first of them, if that is a Python file or a notebook in the project.
     secrets: their names. economy_for_s: None without economy mode. values: those of a sweep's member.
-    workdir: the folder in which the command runs, relative to the project.
+    workdir: the folder in which the command runs, relative to the project. score: see `JobOptions`.
     """
 
     command: list[str]
@@ -53,6 +53,7 @@ class JobSpec(msgspec.Struct, frozen=True, kw_only=True):
     economy_for_s: float | None = None
     values: dict[str, str] = {}
     workdir: str = ""
+    score: str | None = None
 
 
 class JobState(msgspec.Struct, kw_only=True):

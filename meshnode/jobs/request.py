@@ -26,6 +26,7 @@ from meshnode.jobs.exported_variables import left_behind, named_variables
 from meshnode.jobs.kept_files import KeptFiles
 from meshnode.jobs.named_paths import IN_PLACE, NamedPaths, abbreviated, possible_paths, withheld_reason, working_folder
 from meshnode.jobs.parts import JobSpec, Restart
+from meshnode.jobs.score_file import parse_score
 from meshnode.jobs.sweeps import grid
 from meshnode.jobs.terms import checked_prices
 from meshnode.models.limits.run_budget import budget_limit
@@ -63,6 +64,7 @@ class JobOptions(TypedDict, total=False):
     economy: claim the vendors' discounts for flex tiers and cached prompts. economy_for_s: the running time after
     which the job stops waiting for flex, 8 hours by default; it implies `economy`.
     wait_for_host: queue the job even if no host accepts it now, as when workers start only on demand.
+    score: "FILE:FIELD", the number in a JSON file that the job writes, as in "results.json:test.accuracy".
     """
 
     name: str | None
@@ -81,6 +83,7 @@ class JobOptions(TypedDict, total=False):
     economy: bool
     economy_for_s: float | None
     wait_for_host: bool
+    score: str | None
     notify: str | None
     by: str | None
 
@@ -109,6 +112,7 @@ class JobRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     economy: bool = False
     economy_for_s: float | None = None
     wait_for_host: bool = False
+    score: str | None = None
     notify: str | None = None
     by: str | None = None
     each: dict[str, list[str]] = {}
@@ -144,6 +148,7 @@ class JobRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
                 env={name: grid.fill(value, values) for name, value in self.env.items()},
                 stdin=grid.fill(self.stdin, values),
                 keep=[grid.fill(path, values) for path in self.keep],
+                score=self.score and grid.fill(self.score, values),
                 each={},
                 budget_usd=None,
             )
@@ -182,6 +187,8 @@ class JobRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
             raise InvalidInput(
                 f"{invalid[0]!r} is not a server for --direct; give HOST[:PORT][/PATH], without a scheme"
             )
+        if self.score is not None:
+            parse_score(self.score)
         KeptFiles(self.keep)
         self.check_arguments()
 

@@ -9,6 +9,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from hashlib import blake2b
+from itertools import takewhile
 from typing import Any
 
 import msgspec
@@ -29,6 +30,7 @@ class _Report(msgspec.Struct, frozen=True):
     at: float
     demos: int = 0
     instructions: dict[str, str] = {}
+    is_candidate: bool | None = None
 
 
 class OptimizerReport(msgspec.Struct, frozen=True):
@@ -39,13 +41,17 @@ class OptimizerReport(msgspec.Struct, frozen=True):
 
 
 class ObservedEvaluation(msgspec.Struct, frozen=True):
-    """One evaluation. score: as DSPy reports it, in percent. at: its end, in Unix time. prompt: a key of `prompts`."""
+    """One evaluation. score: as DSPy reports it, in percent. at: its end, in Unix time. prompt: a key of `prompts`.
+
+    is_candidate: an optimizer made it, or ran after it. None if an earlier release stored it.
+    """
 
     score: float
     examples: int
     at: float
     demos: int
     prompt: str
+    is_candidate: bool | None = None
 
     @property
     def identity(self) -> tuple[object, ...]:
@@ -56,13 +62,15 @@ class ObservedEvaluation(msgspec.Struct, frozen=True):
 class ScoreHistory(msgspec.Struct):
     """evaluations: oldest first. prompts: instructions by predictor name. is_trimmed: a limit has dropped some.
 
-    result: the latest optimizer's report.
+    result: the latest optimizer's report. score_from: a job's `--score`. score: its value, once that is known.
     """
 
     evaluations: list[ObservedEvaluation] = []
     prompts: dict[str, dict[str, str]] = {}
     is_trimmed: bool = False
     result: OptimizerReport | None = None
+    score_from: str = ""
+    score: float | None = None
 
     @classmethod
     def load(cls, checkpoint: Checkpoint | None) -> ScoreHistory:
@@ -77,19 +85,35 @@ class ScoreHistory(msgspec.Struct):
         return max(self.evaluations, key=lambda one: (one.examples, one.score), default=None)
 
     def final_score(self) -> tuple[float | None, str]:
-        """Return the held-out score if it is known, or else the last one, and which of them it is."""
+        """Return the script's own score, or None, and its source: `--score`, a held-out test or its last evaluation.
+
+        The last evaluation may be that of a discarded candidate if an optimizer made it, or if the script has seen
+        a better one since its optimizer ended.
+        """
+        if self.score_from:
+            return self.score, "" if self.score is None else self.score_from
         if self.result is not None and self.result.held_out_score is not None:
             return self.result.held_out_score, "held-out"
-        if not self.evaluations:
+        own = list(takewhile(lambda one: not one.is_candidate, reversed(self.evaluations)))
+        if not own:
             return None, ""
-        return self.evaluations[-1].score, f"last evaluation (n={self.evaluations[-1].examples})"
+        last = own[0]
+        is_beaten = any(one.examples == last.examples and one.score > last.score for one in own)
+        if is_beaten or (last.is_candidate is None and any(one.examples > last.examples for one in own)):
+            return None, ""
+        return last.score, f"last evaluation (n={last.examples})"
+
+    def job_summary(self) -> dict[str, Any]:
+        """Return the fields for a job's summary."""
+        report, (score, source) = {} if self.result is None else {"report": self.result.report}, self.final_score()
+        return report if score is None else {**report, "score": score, "score_from": source}
 
     def checkpoint(self) -> Checkpoint:
         """Encode the history. It replaces the stored one."""
         return Checkpoint(0, msgspec.json.encode(self))
 
     def summary(self) -> dict[str, Any]:
-        """Return the fields for the run's summary."""
+        """Return the fields for a DSPy session's summary."""
         report = {} if self.result is None else {"report": self.result.report}
         if self.result is not None and self.result.held_out_score is not None:
             return {**report, "score": self.result.held_out_score}
@@ -120,7 +144,9 @@ class ScoreRecorder:
                 continue
             prompt = _storable(report.instructions, redact)
             key = blake2b(msgspec.json.encode(prompt), digest_size=8).hexdigest()
-            evaluation = ObservedEvaluation(report.score, report.examples, report.at, report.demos, key)
+            evaluation = ObservedEvaluation(
+                report.score, report.examples, report.at, report.demos, key, report.is_candidate
+            )
             if self._to_repeat[evaluation.identity]:
                 self._to_repeat[evaluation.identity] -= 1
             else:
@@ -129,6 +155,14 @@ class ScoreRecorder:
         if len(history.evaluations) == count:
             return history.result != result
         self._trim()
+        return True
+
+    def note_optimizer(self) -> bool:
+        """Note that an optimizer is running, so that no earlier evaluation is final. Return whether that is new."""
+        evaluations = self.history.evaluations
+        if not evaluations or evaluations[-1].is_candidate or self._to_repeat[evaluations[-1].identity]:
+            return False
+        evaluations[-1] = msgspec.structs.replace(evaluations[-1], is_candidate=True)
         return True
 
     def _trim(self) -> None:

@@ -30,6 +30,7 @@ while not os.path.exists(os.environ["GATE"]):
     time.sleep(0.05)
 pathlib.Path("{MARKUP} #1?.txt").write_text("notes")
 runpy.run_path("tune.py")
+pathlib.Path("score.json").write_text('{{"test": 61.5}}')
 """
 
 
@@ -57,10 +58,11 @@ def test_a_gepa_job_shows_its_log_scores_prompts_requests_and_files(vendor, clus
         seeds = (node.seed for node in cluster.nodes)
         viewer = cluster.start(name, *seeds, app=None, arguments=("--mesh-key", str(key), *flags))
     options = ("--node", "host", "--name", "tuning", "--budget-usd", "5", "--env", f"GATE={gate}")
+    options += ("--score", "score.json:test")
     cluster.meshnode("submit", *options, str(project / "job.py"), "gepa", "250", "1")
 
     page.goto(f"http://{viewer.http}/runs")
-    expect(page.locator("#detached")).to_contain_text(re.compile(r"1 response · best score 100.00 · spent \$0\.0"))
+    expect(page.locator("#detached")).to_contain_text(re.compile(r"1 response · spent \$0\.0"))
     expect(page.locator("#run-rows")).to_contain_text("job, running")
     page.locator("#run-rows").get_by_role("link", name="job.py gepa 250 1").click()
     expect(page.locator("#log-text")).to_contain_text(f"{MARKUP}\n100 %")
@@ -74,7 +76,8 @@ def test_a_gepa_job_shows_its_log_scores_prompts_requests_and_files(vendor, clus
     history, best = shown["score_history"], f"{shown['summary']['score']:.2f}"
     assert {one["examples"] for one in history["evaluations"]} == {1, 3, 40}
     assert any("Consider clue" in prompt.get("predict", "") for prompt in history["prompts"].values())
-    expect(page.locator("#about-figures")).to_contain_text(f"best score, on 40 examples{best}")
+    expect(page.locator("#about-figures")).to_contain_text(f"score, from score.json:test{best}")
+    expect(page.locator("#about-figures")).to_contain_text("highest evaluation, on 40 examples")
     expect(page.locator("#history-chart circle")).to_have_count(len(history["evaluations"]))
     expect(page.locator("#prompt-rows tr")).to_have_count(len(history["prompts"]))
     page.locator("#prompt-rows tr").last.get_by_role("button").click()
@@ -101,9 +104,9 @@ def test_a_gepa_job_shows_its_log_scores_prompts_requests_and_files(vendor, clus
     def run(command, *more, check=True):
         return cluster.meshnode(*command.split(), *more, "--node", "viewer", check=check)
 
-    assert re.search(rf"best score +{best}", run("runs status tuning").stdout)
+    assert re.search(rf"score +{best}", run("runs status tuning").stdout)
     assert re.search(rf"job +job.py gepa 250 1 +done +{best}", run("runs list").stdout)
-    assert f"{best}, the best on 40 examples" in run("runs show tuning").stdout
+    assert "61.5, from score.json:test" in run("runs show tuning").stdout
     assert "About order" in run("runs show tuning --rows").stdout
     run("runs export tuning --out", str(out := tmp_path / "requests.jsonl"))
     first = json.loads(out.read_text().splitlines()[0])

@@ -61,6 +61,9 @@ if TYPE_CHECKING:
     help="Whether to start an interrupted job again. Use never for a script with side effects. [always]",
 )
 @click.option("--keep", metavar="PATH", multiple=True, help="Restore this file or folder when the job restarts.")
+@click.option(
+    "--score", metavar="FILE:FIELD", help="Take the score from this field of a JSON file that the job writes."
+)
 @click.option("--reuse", metavar="RUN", help="Replay the responses of this earlier job or sweep for free.")
 @click.option("--exact-replay", is_flag=True, help="Replay only if a request's times, random ids and paths match too.")
 @click.option("--economy", is_flag=True, help="Pay less and wait longer: use flex tiers and prompt caches.")

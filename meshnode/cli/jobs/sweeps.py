@@ -35,7 +35,7 @@ def print_sweep(table: dict[str, Any], *, as_json: bool) -> None:
         (
             *(brief(one["values"].get(name, "?")) for name in table["names"]),
             one["status"],
-            "-" if one["score"] is None else f"{one['score']:.2f}",
+            "-" if one["score"] is None else format_figure(one["score"]),
             one["score_from"],
             "-" if one["cost_usd"] is None else dollars(one["cost_usd"]),
             f"{one['seconds']:.1f} s",
@@ -45,12 +45,19 @@ def print_sweep(table: dict[str, Any], *, as_json: bool) -> None:
     ]
     if rows:
         print_table((*table["names"], "status", "#score", "score from", "#cost", "#time", "run"), rows)
+    if any(one["status"] == "done" and one["score"] is None and not one["reason"] for one in table["members"]):
+        print_status("a job that does not end with its own evaluation has no score; --score FILE:FIELD supplies one")
     runs: dict[str, list[str]] = {}
     for one in table["members"]:
         if one["reason"] and (one["seconds"] or one["status"] not in ("queued", "running")):
             runs.setdefault(one["reason"], []).append(one["run"])
     for reason, (first, *others) in list(runs.items())[:MAX_REASONS]:
         print_status(f"{first}{f' and {len(others)} more' if others else ''}: {reason}")
+
+
+def format_figure(score: float) -> str:
+    """Format a score with two decimals, or with four significant digits if it is a fraction that needs them."""
+    return f"{score:.4g}" if abs(score) < 1 and round(score, 2) != score else f"{score:.2f}"
 
 
 def wait_for_sweep(sweep: str, node: MeshConnection, out: Path | None, *, as_json: bool) -> None:

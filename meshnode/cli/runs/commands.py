@@ -296,6 +296,8 @@ def _print(
         shown |= {name: value for name, value in score_pairs(summary).items() if name != "score"}
     if examples := shown.pop("score_examples", None):
         shown["score"] = f"{summary['score']:.2f}, the best on {examples:,} examples"
+    if (source := shown.pop("score_from", "held-out")) != "held-out":
+        shown["score"] = f"{summary['score']:g}, from {source}"
     if latency := summary.get("latency_s"):
         shown["latency"] = f"median {latency['median']:g} s, p95 {latency['p95']:g} s"
     settings = {

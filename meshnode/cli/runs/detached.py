@@ -93,7 +93,7 @@ def print_run_status(status: Mapping[str, Any], *, as_json: bool) -> None:
         return
     copies, since = status["copies"], status.get("waiting_since")
     figures = {
-        "best score" if status.get("kind") == "job" else "score": format_score(status),
+        "score": format_score(status),
         "failed": status.get("failed"),
         **failure_pairs(status),
         "spent": format_run_spend(status),

@@ -6,15 +6,20 @@ remove it, and the calls of modules and models stay on their faster path without
 
 from __future__ import annotations
 
+import functools
 import json
 import os
+import sys
+import threading
 import time
+import traceback
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
 FILE = "_MESHNODE_JOB_EVALUATIONS"  # the variable that names the file to append reports to
 MAX_REPORT_BYTES = 1 << 20
+OPTIMIZING = b"optimizing"  # a line that says that the evaluations so far precede an optimizer
 
 
 class EvaluationObserver:
@@ -36,7 +41,7 @@ class EvaluationObserver:
         """Note the program now, since an optimizer may change it."""
         with suppress(Exception):
             examples = instance.devset if inputs.get("devset") is None else inputs["devset"]
-            report = self._started[call_id] = {"examples": len(examples)}
+            report = self._started[call_id] = {"examples": len(examples), "is_candidate": _is_optimizing()}
             predictors = inputs["program"].named_predictors()  # a plain function has none
             report["instructions"] = {str(name): str(one.signature.instructions) for name, one in predictors}
             report["demos"] = sum(len(one.demos) for _, one in predictors)
@@ -51,6 +56,18 @@ class EvaluationObserver:
                 line = _encode(report)
                 # A cut could leave half a secret, which redaction would miss.
                 self._report(line if len(line) <= MAX_REPORT_BYTES else _encode({**report, "instructions": {}}))
+
+
+def _is_optimizing() -> bool:
+    """Whether this thread or the main one is in an optimizer, which may discard the program that it evaluates."""
+    base = getattr(sys.modules.get("dspy.teleprompt.teleprompt"), "Teleprompter", ())
+    for frame in (sys._getframe(), sys._current_frames().get(threading.main_thread().ident or 0)):
+        for one, _ in traceback.walk_stack(frame) if frame else ():
+            if str(one.f_globals.get("__name__")).startswith(("dspy.teleprompt.", "gepa.")):
+                return True
+            if one.f_code.co_name == "compile" and isinstance(one.f_locals.get("self"), base):
+                return True
+    return False
 
 
 def _encode(report: dict[str, Any]) -> bytes:
@@ -75,3 +92,19 @@ def install(module: Any) -> None:
     """Report this process's evaluations to its job. module: the one that defines `Evaluate`."""
     with suppress(AttributeError, TypeError):
         EvaluationObserver(_append_to_file).attach(module.Evaluate)
+    with suppress(AttributeError, KeyError):
+        _report_optimizers(sys.modules["dspy.primitives.base_module"].BaseModule)
+
+
+def _report_optimizers(base: Any) -> None:
+    """Report when an optimizer copies a program. Some never call `Evaluate`, which would leave a baseline last."""
+    original = base.deepcopy
+
+    @functools.wraps(original)
+    def deepcopy(*args: Any, **kwargs: Any) -> Any:
+        with suppress(Exception):
+            if _is_optimizing():
+                _append_to_file(OPTIMIZING + b"\n")
+        return original(*args, **kwargs)
+
+    base.deepcopy = deepcopy

@@ -46,13 +46,15 @@ class JobPage {
     const { spent_usd: spent = run.models.reduce((sum, one) => sum + (one.cost_usd ?? 0), 0), budget, unconfirmed_usd: unconfirmed } = status ?? {};
     const isUnpriced = run.models.some((one) => one.answered && one.cost_usd === null);
     const { exit_code: code, seconds: duration, replay, receipt } = result ?? run.summary;
-    const [score, ...otherScores] = [...reportOf(run), bestScoreOf(run)];
+    const from = run.summary.score_from, own = from && from !== "held-out" ? [[`score, from ${from}`, formatJobScore(run.summary.score)]] : [];
+    const [score, ...otherScores] = [...own, ...reportOf(run)];
     const files = result?.files ?? [];
     drawStats($("about-figures"), [
       score ?? ["result", files.length ? `${formatNumber(files.length)} ${files.length === 1 ? "file" : "files"}` : "–"],
       [status?.spend_lacks?.length ? "spent at least" : "spent", isUnpriced && !spent ? "price unknown" : spentOf({ usd: spent ?? 0, unpriced_calls: 0, unconfirmed_usd: unconfirmed })],
       ["budget", budget ? usd(budget) : "–"],
       ...otherScores,
+      bestScoreOf(run, "highest evaluation"),
       ...(receipt?.responses ? receiptFigures(receipt) : []),
       ["requests", formatNumber(run.done)],
       run.failed && ["failed", formatNumber(run.failed)],

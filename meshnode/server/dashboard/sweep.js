@@ -25,7 +25,7 @@ function drawSweep(sweep, current) {
   sync($("sweep-rows"), sweep.members, (one) => `${one.run} ${headings.length}`,
     (one) => make("tr", {}, ...headings.slice(1).map(() => make("td")), make("td", { class: "nowrap" }, one.run === current ? "this job" : make("a", { href: addressOf(one.run, "") }, one.run))),
     (row, one) => {
-      const figures = [one.status, one.score?.toFixed(2) ?? "–", one.score_from, one.cost_usd === null ? "–" : usd(one.cost_usd), seconds(one.seconds), one.host];
+      const figures = [one.status, one.score === null ? "–" : formatJobScore(one.score), one.score_from, one.cost_usd === null ? "–" : usd(one.cost_usd), seconds(one.seconds), one.host];
       [...sweep.names.map((name) => one.values[name] ?? "?"), ...figures].forEach((text, at) => showText(row.children[at], text));
       set(row, "title", one.reason || null);
     });

@@ -49,7 +49,7 @@ def test_work_comes_before_models_and_budgets(page, complaints):  # noqa: F811
     expect(headings(page)).to_have_text(
         ["Queued and running", "Recent runs and jobs", "Models", "Spend and budgets", "Try a model"]
     )
-    expect(page.locator("#detached li")).to_contain_text("best score 61.50 · spent $5.00 · budget $20.00")
+    expect(page.locator("#detached li")).to_contain_text("score 61.50 · spent $5.00 · budget $20.00")
     expect(page.locator("#recent-rows tr")).to_contain_text(["done80.00$3.50", "done72.50$1.25"])
     expect(page.locator("#recent-rows tr")).to_have_count(2)
     assert page.get_by_label("Budget spent by user alice").evaluate("bar => bar.position") == 0.2

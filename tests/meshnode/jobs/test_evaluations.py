@@ -8,17 +8,18 @@ from tests.support.waiting import until
 SCRIPT = """
 import json, os, time
 
-def report(score, examples):
+def report(score, examples, is_candidate):
     instructions = {"predict": "Search with " + os.environ["SEARCH"]}
     with open(os.environ["_MESHNODE_JOB_EVALUATIONS"], "a") as file:
-        print(json.dumps(dict(score=score, examples=examples, at=time.time(), instructions=instructions)), file=file)
+        found = dict(score=score, examples=examples, at=time.time(), is_candidate=is_candidate)
+        print(json.dumps(dict(found, instructions=instructions)), file=file)
 
-report(50, 40)
-report(100, 3)
+report(100, 3, True)
+report(50, 40, False)
 print("started")
 while not os.path.exists(os.environ["GATE"]):
     time.sleep(0.02)
-report(75, 40)
+report(75, 40, False)
 """
 
 
@@ -41,5 +42,5 @@ async def test_scores_are_live_redacted_and_stored_once_across_attempts(lab):  #
     await job.wait()
     score, history = stored()
     assert score == (await job.progress()).score == 75
-    assert [one.score for one in history.evaluations] == [50, 100, 75]
+    assert [one.score for one in history.evaluations] == [100, 50, 75]
     assert list(history.prompts.values()) == [{"predict": "Search with [hidden]"}]
