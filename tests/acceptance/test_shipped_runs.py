@@ -224,3 +224,21 @@ def test_job_pauses_when_its_budget_rejects_a_remote_programs_request(lab, vendo
     assert (done["status"], done["attempts"], model.billed(vendor)) == ("done", 2, 10)
     assert done["spent_usd"] > paused["spent_usd"] > 0
     assert "score 100" in lab.command("logs", run).stdout
+
+
+def test_workers_get_settings_that_are_stored_encrypted_and_block_a_key_rotation(lab):
+    lab.cluster.environment["OF_THE_NODE"] = "of the node"
+    lab.start("a")
+    lab.cluster.environment["OF_THE_NODE"], folder = "of the shell", lab.project("Kite7")
+    source = "__import__('dotenv').dotenv_values('.env')['ANSWER'].lower()"
+    files = {"shipped.py": APP.format(imports="", answer=source, name="qa"), ".env": "ANSWER=KITE7-MAPLE"}
+    rows = (folder / "dev.jsonl").read_text().replace("Kite7", "kite7-maple")
+    run = lab.submit(write_files(folder, files | {"dev.jsonl": rows}), "--app", "shipped:app")
+    assert "has variables or .env files" in lab.cluster.meshnode("keys", "rotate", check=False).stderr
+    lab.gate.touch()
+    assert lab.score(run) == 100
+    lab.cluster.meshnode("backup", str(backup := lab.folder / "backup"))
+    assert b"KITE7" not in backup.read_bytes()
+    job = write_files(lab.folder / "job", {"tune.py": JOB, "requirements.txt": "greeting==1"})
+    log = lab.command("logs", lab.command("submit", "--json", "tune.py", folder=job)["run"], "--follow").stdout
+    assert json.dumps([True, "1", "of the shell", 100.0]) in log, log

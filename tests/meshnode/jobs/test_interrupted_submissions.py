@@ -22,8 +22,8 @@ def stall(monkeypatch):
     """Hold the upload of each job whose argument is "stall" after its first write, until `released` is set."""
     deltas, reached, released = api._deltas, asyncio.Event(), asyncio.Event()
 
-    async def stalling(run, request, *rest):
-        async for delta in deltas(run, request, *rest):
+    async def stalling(run, request, *rest, **options):
+        async for delta in deltas(run, request, *rest, **options):
             yield delta
             if "stall" in request.command:
                 reached.set()
