@@ -64,30 +64,30 @@ class NamedPaths:
                 elif str(path) not in written and not start.is_relative_to(path) and not is_dotenv(word):
                     self._outside[word] = path
 
-    def check(self, project: Project, excluded: Sequence[str]) -> list[str]:
+    def check(self, project: Project, excluded: Sequence[str], source: str = "the command") -> list[str]:
         """Raise InvalidInput for a path that does not arrive, and return warnings about those that may not."""
         accepted, warnings = listed_exclusions(self._root), []
         for word, path in self._outside.items():
             if os.path.normpath(word) not in accepted and _has_files(path):
                 common = shlex.quote(os.path.commonpath([self._root, path.parent]))
                 raise InvalidInput(
-                    f"the command names {word}, which the job would not find; send it with --folder {common} and "
+                    f"{source} names {word}, which the job would not find; send it with --folder {common} and "
                     f"name it from the job's folder, or if it is only written, add {word} to {IGNORE_FILE}; {IN_PLACE}"
                 )
         for path, word in self.inside.items():
             rule = next((one for one in excluded if f"{path}/".startswith(f"{one.rstrip('/')}/")), None)
             below = [one for one in excluded if one.startswith(f"{path}/") and not is_ignored_by_default(one)]
             if path in project.withheld_files:
-                raise InvalidInput(f"the command names {word}, which {withheld_reason(path)}")
+                raise InvalidInput(f"{source} names {word}, which {withheld_reason(path)}")
             is_of_tool = rule == f"{path}/" and is_ignored_by_default(rule)  # as in `--exclude .venv`
             if rule is not None and path not in accepted and not is_of_tool and _has_files(self._root / path):
                 raise InvalidInput(
-                    f"the command names {word}, which is excluded; to send it, add !{rule} to {IGNORE_FILE}, "
+                    f"{source} names {word}, which is excluded; to send it, add !{rule} to {IGNORE_FILE}, "
                     f"or if it is only written, add {path}; {IN_PLACE}"
                 )
             if missing := [rule] if rule else [one for one in below if one not in project.withheld_files]:
                 warnings.append(
-                    f"the command names {word}, but {abbreviated(missing, 3)} is not sent; "
+                    f"{source} names {word}, but {abbreviated(missing, 3)} is not sent; "
                     f"to send it, add !{missing[0]} to {IGNORE_FILE}"
                 )
         if self._absolute:

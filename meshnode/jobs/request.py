@@ -302,11 +302,19 @@ def _from_top(workdir: str, path: str) -> str:
 
 
 def _left_behind(packed: Package) -> Iterator[str]:
-    """Yield a warning for the withheld files, the unnamed variables and the Git repository."""
+    """Yield a warning for the withheld files, the variables and the paths that they name, and the Git repository."""
     request, files = packed.request, packed.request.project.withheld_files
     yield from (f"{path} {withheld_reason(path)}" for path in files[:MAX_NAMED])
     if files[MAX_NAMED:]:
         yield f"also withheld for that reason: {', '.join(files[MAX_NAMED:])}"
+    values = packed.dotenv_variables() | {name: request.env[name] for name in packed.passed if name != "PYTHONPATH"}
+    start = packed.folder / request.workdir
+    for name, value in values.items():
+        if name not in (*request.project.withheld, *request.secrets) and value and "\0" not in value:
+            try:
+                yield from NamedPaths([value], packed.folder, start, ()).check(request.project, packed.excluded, name)
+            except InvalidInput as error:  # the command may not use this variable
+                yield str(error)
     packages = [*request.command[:3], *(active.imported if (active := request.project.environment) else ())]
     if names := left_behind([*request.env, *request.secrets, *packed.withheld], packages):
         yield (

@@ -111,3 +111,8 @@ def test_a_dropped_build_or_extra_is_named(tmp_path):
     assert project_cache._shortfall(needs, active, tmp_path) == (
         "unlike your environment, the job has torch 2.1 instead of 2.1+cpu, no a of kit[f], no d of own[plot]"
     )
+
+
+def test_an_ignored_path_in_a_setting_gets_a_warning(project):
+    warnings = package(["job.py"], write_files(project, {".env": "INPUT=data/a"}), {}).warnings
+    assert any(one.startswith("INPUT names data/a, which is excluded; to send it, add !data/ ") for one in warnings)
