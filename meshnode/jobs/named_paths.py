@@ -67,9 +67,9 @@ class NamedPaths:
     def check(self, project: Project, excluded: Sequence[str], source: str = "the command") -> list[str]:
         """Raise InvalidInput for a path that does not arrive, and return warnings about those that may not."""
         accepted, warnings = listed_exclusions(self._root), []
-        for word, path in self._outside.items():
-            if os.path.normpath(word) not in accepted and _has_files(path):
-                common = shlex.quote(os.path.commonpath([self._root, path.parent]))
+        for word, outside in self._outside.items():
+            if os.path.normpath(word) not in accepted and _has_files(outside):
+                common = shlex.quote(os.path.commonpath([self._root, outside.parent]))
                 raise InvalidInput(
                     f"{source} names {word}, which the job would not find; send it with --folder {common} and "
                     f"name it from the job's folder, or if it is only written, add {word} to {IGNORE_FILE}; {IN_PLACE}"

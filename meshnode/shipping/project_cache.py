@@ -245,7 +245,7 @@ def _dropped_extras(
     with contextlib.suppress(ValueError, LookupError, TypeError, AttributeError):
         project = tomllib.loads(read_leniently(needs.base / "pyproject.toml"))["project"]
         extras |= {f"{project['name']}[{extra}]": lines for extra, lines in project["optional-dependencies"].items()}
-    dropped = {}
+    dropped: dict[str, str] = {}
     for extra, lines in extras.items():
         with contextlib.suppress(ValueError, LookupError):
             context, required = {"extra": extra.partition("[")[2][:-1]}, map(Requirement, lines)
