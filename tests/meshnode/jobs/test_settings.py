@@ -77,10 +77,10 @@ def test_a_dotenv_above_the_folder_is_encrypted(tmp_path):
 
 
 def test_a_password_that_only_its_name_reveals_is_withheld(tmp_path, monkeypatch):
-    monkeypatch.setenv("DB_PASSWORD", "hunter22")
-    packed = package(["job.py"], write_files(tmp_path, {"job.py": "'DB_PASSWORD'", ".env": "MAIL_PASS=tiger"}), {})
-    assert (packed.withheld, packed.request.project.withheld) == (["DB_PASSWORD"], ["MAIL_PASS"])
-    assert not packed.request.env.get("DB_PASSWORD")
+    monkeypatch.setenv("DB_PIN", "4711")
+    packed = package(["job.py"], write_files(tmp_path, {"job.py": "'DB_PIN'", ".env": "MAIL_PASS=tiger"}), {})
+    assert (packed.withheld, packed.request.project.withheld) == (["DB_PIN"], ["MAIL_PASS"])
+    assert not packed.request.env.get("DB_PIN")
 
 
 @pytest.mark.parametrize(

@@ -17,11 +17,11 @@ KEY = "sk-proj-" + "4f9a8b7c" * 6
 
 def test_named_settings_are_passed_and_secrets_are_not(tmp_path, monkeypatch):
     settings = {"EVAL_LIMIT": "3", "split": "dev", "IN_SHELL": "", "IN_DOTENV": "new", "APP_TOP_K": "5"}
-    others = {"UNNAMED": "1", "DB_PASSWORD": "hunter22", "JUDGE": KEY, "OPENAI_BASE_URL": "http://localhost/v1"}
+    others = {"UNNAMED": "1", "DB_PIN": "4711", "JUDGE": KEY, "OPENAI_BASE_URL": "http://localhost/v1"}
     for name, value in (settings | others | {"GIVEN": "shell", "PYTHONPATH": f"/elsewhere:{tmp_path}/src"}).items():
         monkeypatch.setenv(name, value)
     files = {
-        "job.py": "names = 'EVAL_LIMIT', 'split', 'HOME', 'DB_PASSWORD', 'JUDGE', 'OPENAI_BASE_URL', 'GIVEN'",
+        "job.py": "names = 'EVAL_LIMIT', 'split', 'HOME', 'DB_PIN', 'JUDGE', 'OPENAI_BASE_URL', 'GIVEN'",
         "config.py": "class S(BaseSettings, env_prefix='app_'):\n    top_k: int = 1",
         "run.sh": "echo ${IN_SHELL:-x}",
         ".env": f"IN_DOTENV=old\nINDEXER_API_KEY={KEY}1\nSEARCH_KEY=tvly-4f9a8b7c6d5e4f3a",
@@ -29,7 +29,7 @@ def test_named_settings_are_passed_and_secrets_are_not(tmp_path, monkeypatch):
     monkeypatch.delenv("PYTHONHASHSEED", raising=False)
     packed = package(["job.py"], write_files(tmp_path, files), {"env": {"GIVEN": "flag"}})
     assert packed.request.env == settings | {"GIVEN": "flag", "PYTHONPATH": "src"}
-    assert packed.withheld == ["DB_PASSWORD", "JUDGE", "OPENAI_BASE_URL"]
+    assert packed.withheld == ["DB_PIN", "JUDGE", "OPENAI_BASE_URL"]
     assert packed.request.project.key_names == ["INDEXER_API_KEY", "JUDGE"]
 
 
