@@ -29,6 +29,7 @@ from pathlib import Path
 from typing import IO
 
 import msgspec
+import structlog
 
 from meshnode.core.decode_errors import UNDECODABLE
 from meshnode.core.host.atomic_files import sync_folder, write_atomic
@@ -36,6 +37,8 @@ from meshnode.core.host.private_files import private_opener
 from meshnode.errors import ConfigError, InvalidInput, MeshError
 from meshnode.shipping.bundle import File, check, digest_of
 from meshnode.shipping.verified_files import write_verified
+
+log = structlog.get_logger("meshnode.deploy")
 
 STATE = "state.json"
 LOCK = "lock"
@@ -95,6 +98,17 @@ def has_default_app(files: Sequence[File]) -> bool:
     return any(one.path in ("app.py", "app/__init__.py") for one in files)
 
 
+def _shut_out_other_writers(root: Path) -> None:
+    """Make our own folder private if others can write to it, as after a Kubernetes mount. Raises ConfigError."""
+    found = root.stat()
+    if not found.st_mode & (stat.S_IWGRP | stat.S_IWOTH):
+        return
+    if found.st_uid != os.getuid() or found.st_mode & stat.S_ISVTX:  # a sticky one, like /tmp, is meant to be shared
+        raise ConfigError(f"{root}: writable by other users, who could run code as you; use a new folder of your own")
+    root.chmod(0o700)  # not just go-w, because the files inside may be writable too
+    log.warning("other users could write to the apps folder; it is now private", folder=str(root))
+
+
 class AppStore:
     """The apps stored in one directory, created if missing. All methods block. Raises ConfigError."""
 
@@ -104,8 +118,7 @@ class AppStore:
         self.created = time.time()
         try:
             self.root.mkdir(mode=0o700, parents=True, exist_ok=True)
-            if self.root.stat().st_mode & (stat.S_IWGRP | stat.S_IWOTH):
-                raise ConfigError(f"{root}: writable by other users, who could run code as you; chmod go-w {root}")
+            _shut_out_other_writers(self.root)
             self.state = self._read_state()
             self._retained = self._read_retained()
             self.log = self._read_log()

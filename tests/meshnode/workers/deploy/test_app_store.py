@@ -125,10 +125,21 @@ def test_store_is_exclusive_and_cleans_up_after_a_crash(tmp_path):
     again.release()
 
 
-def test_directory_writable_by_others_is_rejected(tmp_path):
-    tmp_path.chmod(0o777)
+def test_own_directory_becomes_private_after_a_kubernetes_mount(tmp_path):
+    take(first := AppStore(tmp_path), a="1")
+    for path in (tmp_path, *tmp_path.rglob("*")):  # as the kubelet applies `fsGroup`
+        path.chmod(path.stat().st_mode | (0o2770 if path.is_dir() else 0o660))
+    assert AppStore(tmp_path).state == first.state
+    assert tmp_path.stat().st_mode & 0o777 == 0o700
+
+
+@pytest.mark.parametrize(("mode", "is_ours"), [(0o770, False), (0o1777, True)])
+def test_shared_directory_is_rejected_and_left_unchanged(tmp_path, monkeypatch, mode, is_ours):
+    tmp_path.chmod(mode)
+    monkeypatch.setattr("os.getuid", lambda: tmp_path.stat().st_uid + (not is_ours))
     with pytest.raises(ConfigError, match="writable by other users"):
         AppStore(tmp_path)
+    assert tmp_path.stat().st_mode & 0o1777 == mode
 
 
 def test_corrupt_state_or_missing_folder_is_reported(tmp_path):
