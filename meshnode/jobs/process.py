@@ -20,6 +20,8 @@ MAX_PROCESSES = 1024
 RESERVE_BYTES = 512 << 20  # of free disk space, for the node's log and run store
 GRACE_S = 30.0  # between SIGTERM and SIGKILL
 TIMEOUT_CODE = 124  # as timeout(1)
+KILLED_CODE = 137  # 128 + SIGKILL
+_MEMORY_ADVICE = "use less, give the host more, or lower its job_slots"
 READ_BYTES = 64 << 10
 FLOOD_PAUSE_S = 0.001
 LAST_OUTPUT_S = 2.0
@@ -95,11 +97,9 @@ async def run_command(launch: Launch, log: JobLog, may_save: Callable[[], bool] 
                 await supervisor.wait()
         finally:
             copying.cancel()
-    return (
-        _ending(json.loads(report), launch, bytes(tail))
-        if report
-        else Ending(137, "the command's supervisor was killed")
-    )
+    if not report:
+        return Ending(KILLED_CODE, "the command's supervisor was killed, perhaps for lack of memory")
+    return _ending(json.loads(report), launch, bytes(tail))
 
 
 def _order(launch: Launch, mark: str) -> bytes:
@@ -134,4 +134,10 @@ def _ending(report: Mapping[str, str | int | None], launch: Launch, tail: bytes)
     if code and (missing := _MISSING_MODULE.search(tail)):
         problem = f"its host has no module {missing[1].decode()!r}; list its package in requirements.txt"
         return Ending(code, f"the command exited with {code}: {problem}")
+    if code == KILLED_CODE:
+        cause = "it ran out of memory" if report["oom"] else "it was killed, probably for lack of memory"
+        return Ending(code, f"the command exited with {code}: {cause}; {_MEMORY_ADVICE}")
+    if code and report["oom"]:  # the counter covers the host's other jobs too
+        cause = "its host ran out of memory, and the kernel may have killed one of its processes"
+        return Ending(code, f"the command exited with {code}: {cause}; {_MEMORY_ADVICE}")
     return Ending(code, f"the command exited with {code}" if code else "")

@@ -5,7 +5,7 @@ imports nothing of meshnode. It adopts orphans (PR_SET_CHILD_SUBREAPER), so daem
 
     stdin    one JSON line with the command and limits; closing it stops the command, at short notice after a byte
     stderr   the command's output
-    stdout   one JSON line at the end: the exit code, and the limit that was exceeded, if any
+    stdout   one JSON line at the end: the exit code, the limit that was exceeded, if any, and whether memory ran out
 """
 
 from __future__ import annotations
@@ -23,6 +23,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Collection
+from pathlib import Path
 from typing import IO, Any
 
 import psutil
@@ -64,7 +65,7 @@ def main() -> None:
         if os.getppid() != node and order["if_orphaned"]:
             _move_workspace(order["workspace"], *order["if_orphaned"])
         code = command.returncode if command.returncode is not None else -signal.SIGKILL
-        ending = {"code": code if code >= 0 else 128 - code, "limit": limit}
+        ending = {"code": code if code >= 0 else 128 - code, "limit": limit, "oom": limits.check_memory()}
     with contextlib.suppress(BrokenPipeError):
         os.write(sys.stdout.fileno(), json.dumps(ending).encode())
 
@@ -94,6 +95,8 @@ class _Limits:
         self.deadline = time.monotonic() + (order["timeout_s"] or float("inf"))
         self._measure_at = 0.0
         self._free_at_start = [shutil.disk_usage(folder).free for folder in order["writable"]]
+        self._oom_counter = find_oom_counter(Path("/"))
+        self._oom_kills, self._has_oom_kill = read_oom_kills(self._oom_counter), False
 
     def apply(self) -> None:
         """Set the kernel's limits on the new process, and let the OOM killer prefer it to the node."""
@@ -107,6 +110,17 @@ class _Limits:
                 threads = int(file.read().split()[3].partition("/")[2])
             # Stops a runaway fork between two checks. The node's own limit is higher, so it can still start workers.
             _lower(resource.RLIMIT_NPROC, threads + THREADS_PER_PROCESS * self._order["max_processes"])
+
+    def check_memory(self) -> bool:
+        """Return whether the kernel has killed a process for memory since the start, and report it once in the output.
+
+        A command may never end after that, like a `multiprocessing.Pool` that has lost a process.
+        """
+        if not self._has_oom_kill and read_oom_kills(self._oom_counter) > self._oom_kills:
+            self._has_oom_kill = True
+            with contextlib.suppress(OSError):
+                os.write(sys.stderr.fileno(), b"meshnode: the host ran out of memory; the kernel killed a process\n")
+        return self._has_oom_kill
 
     def exceeded(self) -> str | None:
         """Return the name of a limit on processes or disk space that is exceeded."""
@@ -125,6 +139,26 @@ class _Limits:
         if used > order["max_bytes"]:
             return "disk"
         return "reserve" if is_filling and used > SMALL_BYTES else None
+
+
+def find_oom_counter(root: Path) -> Path:
+    """Return the file that counts the OOM kills in the nearest memory cgroup (v1 or v2), or else on the machine."""
+    with contextlib.suppress(OSError):
+        for line in (root / "proc/self/cgroup").read_text().splitlines():
+            _, controllers, path = line.split(":", 2)
+            if not controllers or "memory" in controllers.split(","):
+                group, name = Path(path.lstrip("/")), "memory.oom_control" if controllers else "memory.events"
+                for folder in (group, *group.parents):  # a container may see its own cgroup as the root
+                    if (file := root / "sys/fs/cgroup" / controllers / folder / name).exists():
+                        return file
+    return root / "proc/vmstat"
+
+
+def read_oom_kills(counter: Path) -> int:
+    """Return the number of OOM kills in such a file, or 0 if it is unknown."""
+    with contextlib.suppress(OSError):
+        return sum(int(line.split()[1]) for line in counter.read_text().splitlines() if line.startswith("oom_kill "))
+    return 0
 
 
 def _lower(kind: int, limit: int) -> None:
@@ -155,6 +189,7 @@ def _wake_on_signals() -> int:
 def _watch(command: subprocess.Popen[bytes], limits: _Limits, wakeups: int) -> tuple[str | None, bool]:
     """Wait until the command ends, stdin closes or a limit is exceeded. Return that limit, and whether it may save."""
     while _reap(command) and command.returncode is None:
+        limits.check_memory()
         if time.monotonic() > limits.deadline:
             return "timeout", True
         if (limit := limits.exceeded()) is not None:

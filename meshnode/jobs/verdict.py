@@ -44,7 +44,9 @@ class JobVerdict:
         """Raise RunPaused if the job restarts without progress. Resuming it then allows as many restarts again."""
         if self.is_stalled:
             state.progress, state.is_running = replace(self._progress, stalls=0, needs_user=True), False
-            usd, cause = state.totals.paid_again_usd, self._progress.cause or f"{state.host} was lost"
+            # Kubernetes with cgroup v2 kills a whole container, and so the node, if a job exceeds its memory.
+            cause = self._progress.cause or f"{state.host} was lost, perhaps for lack of memory"
+            usd = state.totals.paid_again_usd
             paid = f", and paid up to {dollars(usd)} again" if usd else ""
             raise RunPaused(f"it was interrupted {MAX_STALLS} times in a row without progress{paid}; last: {cause}")
 
