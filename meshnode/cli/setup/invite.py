@@ -48,6 +48,7 @@ def _create(node: NodeTarget, expires: str, address: str | None, *, as_json: boo
         return
     print_status("Run this on the new machine; add --accept-apps to run jobs there, or --client on a laptop:")
     print_line(f"meshnode join {created['token']}")
+    print_status("On a disposable host, such as a spot instance, add --voter never.")
     print_status(f"Invitation {created['id']} works once, within {expires}, and grants full access to the mesh.")
     if is_loopback(split_address(created["address"])[0]):
         print_status(f"warning: it leads to {created['address']}, which other machines reach only through a tunnel")
