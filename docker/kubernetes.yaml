@@ -1,13 +1,20 @@
-# Three meshnodes in Kubernetes: a headless service that gives each a name, and a StatefulSet that gives each a disk.
+# A mesh in Kubernetes: three servers, each with a name and a disk, and a pool of disposable workers.
+# docs/guides/kubernetes.md explains the steps.
 #
 #   docker build -t meshnode -f docker/Dockerfile .
 #   kind load docker-image meshnode    # or `minikube image load meshnode`; or push it, and change `image` below
 #   meshnode keygen && (umask 077; openssl rand -hex 32 > node.token; openssl rand -hex 32 > model.key)
 #   kubectl create secret generic meshnode --from-file=mesh.key --from-file=node.token --from-file=model.key
+#   kubectl create secret generic meshnode-provider --from-literal=MESHNODE_PROVIDERS=openai \
+#       --from-literal=OPENAI_API_KEY="$OPENAI_API_KEY"    # optional
 #   kubectl apply -f docker/kubernetes.yaml
 #   kubectl exec meshnode-0 -- meshnode members
 #
-# A pod keeps its vote when it is restarted, evicted or deleted. To scale down, remove one pod at a time and retire it:
+# No pod accepts code until you start workers. Every member can then run jobs and demo selections on them:
+#
+#   kubectl scale deployment meshnode-workers --replicas=4
+#
+# A server keeps its vote when it is restarted, evicted or deleted. To scale down, remove one at a time and retire it:
 #
 #   kubectl scale statefulset meshnode --replicas=4 && kubectl wait --for=delete pod/meshnode-4 --timeout=180s
 #   kubectl exec meshnode-0 -- meshnode raft remove meshnode-4    # unless `meshnode status` shows no voter down
@@ -57,6 +64,7 @@ spec:
         runAsUser: 10001
         runAsGroup: 10001
         fsGroup: 10001
+        fsGroupChangePolicy: OnRootMismatch # or each mount would make every file on the volume group-writable
         seccompProfile: {type: RuntimeDefault}
       topologySpreadConstraints:
         - maxSkew: 1
@@ -69,7 +77,11 @@ spec:
           image: meshnode
           imagePullPolicy: IfNotPresent # an image without a tag would otherwise always be pulled from a registry
           args: [start]
+          envFrom:
+            - secretRef: {name: meshnode-provider, optional: true}
           env:
+            # To let every member run code on the servers too, beside the provider's key, uncomment this and add memory.
+            # - {name: MESHNODE_ACCEPT_APPS, value: /var/lib/meshnode/apps}
             - name: MESHNODE_NAME
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
             - name: MESHNODE_ADVERTISE
@@ -105,7 +117,7 @@ spec:
           readinessProbe:
             httpGet: {path: /readyz, port: http}
           resources:
-            requests: {cpu: 100m, memory: 256Mi}
+            requests: {cpu: 100m, memory: 512Mi}
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
@@ -124,7 +136,7 @@ spec:
       spec:
         accessModes: [ReadWriteOnce]
         resources:
-          requests: {storage: 1Gi}
+          requests: {storage: 10Gi} # runs are stored here, with their projects and results
 ---
 # Drain one machine at a time so that two of the three voters keep quorum.
 apiVersion: policy/v1
@@ -135,3 +147,78 @@ spec:
   maxUnavailable: 1
   selector:
     matchLabels: {app.kubernetes.io/name: meshnode}
+---
+# Workers run the members' code. They have no vote, no provider key and no lasting disk, so any number may go at once.
+apiVersion: apps/v1
+kind: Deployment
+metadata:
+  name: meshnode-workers
+  labels: {app.kubernetes.io/name: meshnode-workers}
+spec:
+  replicas: 0 # applying this file again resets it; delete this line once an autoscaler sets the number
+  selector:
+    matchLabels: {app.kubernetes.io/name: meshnode-workers}
+  template:
+    metadata:
+      labels: {app.kubernetes.io/name: meshnode-workers}
+    spec:
+      enableServiceLinks: false
+      automountServiceAccountToken: false
+      terminationGracePeriodSeconds: 150
+      securityContext:
+        runAsNonRoot: true
+        runAsUser: 10001
+        runAsGroup: 10001
+        fsGroup: 10001
+        seccompProfile: {type: RuntimeDefault}
+      containers:
+        - name: meshnode
+          image: meshnode
+          imagePullPolicy: IfNotPresent
+          args: [start]
+          env:
+            - name: MESHNODE_NAME
+              valueFrom: {fieldRef: {fieldPath: metadata.name}}
+            - name: MESHNODE_ADVERTISE
+              valueFrom: {fieldRef: {fieldPath: status.podIP}}
+            - {name: MESHNODE_VOTER, value: never}
+            - {name: MESHNODE_ACCEPT_APPS, value: /var/lib/meshnode/apps}
+            - {name: MESHNODE_JOB_SLOTS, value: "2"}
+            - name: MESHNODE_SEEDS
+              value: meshnode-0.meshnode:7700,meshnode-1.meshnode:7700,meshnode-2.meshnode:7700
+            - {name: MESHNODE_JOIN_TIMEOUT_S, value: "300"}
+            - {name: MESHNODE_KEY_FILE, value: /etc/meshnode/mesh.key}
+            - {name: MESHNODE_TOKEN_FILE, value: /etc/meshnode/node.token}
+            - {name: MESHNODE_MODEL_KEY_FILE, value: /etc/meshnode/model.key}
+            - {name: MESHNODE_HTTP_BIND, value: 0.0.0.0}
+            - {name: MESHNODE_HTTP_READ, value: token}
+          ports:
+            - {name: http, containerPort: 7705}
+          startupProbe:
+            httpGet: {path: /healthz, port: http}
+            periodSeconds: 5
+            failureThreshold: 60
+          livenessProbe:
+            httpGet: {path: /healthz, port: http}
+            timeoutSeconds: 10 # jobs may keep every core busy
+          readinessProbe:
+            httpGet: {path: /readyz, port: http}
+            timeoutSeconds: 10
+          resources: # the node and its jobs share this memory
+            requests: {cpu: 250m, memory: 1Gi}
+            limits: {memory: 2Gi}
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL]}
+          volumeMounts:
+            - {name: data, mountPath: /var/lib/meshnode}
+            - {name: key, mountPath: /etc/meshnode, readOnly: true}
+            - {name: tmp, mountPath: /tmp}
+      volumes:
+        - name: data
+          emptyDir: {}
+        - name: key
+          secret: {secretName: meshnode, defaultMode: 0440}
+        - name: tmp
+          emptyDir: {}

@@ -44,8 +44,12 @@ def faults(thing: dict[str, Any]) -> list[str]:
 
 
 def test_manifest_matches_the_kubernetes_schema() -> None:
-    assert set(manifest()) == {"Service", "StatefulSet", "PodDisruptionBudget"}
-    assert {kind: faults(thing) for kind, thing in manifest().items()} == {kind: [] for kind in manifest()}
+    things = manifest()
+    # The schema lacks Deployment. Ours has only fields that a StatefulSet has too.
+    things["Deployment"]["kind"] = "StatefulSet"
+    assert {kind: faults(thing) for kind, thing in things.items()} == {
+        kind: [] for kind in ("Service", "StatefulSet", "PodDisruptionBudget", "Deployment")
+    }
 
 
 def set_replicas(thing: dict[str, Any]) -> None:
@@ -68,6 +72,29 @@ def test_schema_rejects_invalid_manifests(spoil: Callable[[dict[str, Any]], None
     assert faults(spoiled)
 
 
+def load_settings(container: dict[str, Any], monkeypatch: pytest.MonkeyPatch) -> Config:
+    filled = {"metadata.name": "meshnode-1", "status.podIP": "10.1.2.3"}
+    for variable in container["env"]:
+        value = variable.get("value") or filled[variable["valueFrom"]["fieldRef"]["fieldPath"]]
+        monkeypatch.setenv(variable["name"], value)
+    return Config.load()
+
+
+def test_only_workers_accept_code_and_only_servers_get_the_provider_key(monkeypatch: pytest.MonkeyPatch) -> None:
+    servers, workers = manifest()["StatefulSet"]["spec"], manifest()["Deployment"]["spec"]
+    (server,), (worker,) = (one["template"]["spec"]["containers"] for one in (servers, workers))
+    assert workers["replicas"] == 0
+    assert workers["selector"]["matchLabels"] == workers["template"]["metadata"]["labels"]
+    assert workers["selector"] != servers["selector"]  # or the disruption budget would count workers
+    assert server["envFrom"] == [{"secretRef": {"name": "meshnode-provider", "optional": True}}]
+    assert "envFrom" not in worker
+    with monkeypatch.context() as patch:
+        of_server = load_settings(server, patch)
+    of_worker = load_settings(worker, monkeypatch)
+    assert (of_server.accept_apps, of_worker.accept_apps) == (None, Path("/var/lib/meshnode/apps"))
+    assert (of_worker.voter, of_worker.seeds, of_worker.key_file) == ("never", of_server.seeds, of_server.key_file)
+
+
 def test_manifest_is_consistent_and_its_settings_load(monkeypatch: pytest.MonkeyPatch) -> None:
     service, sets = manifest()["Service"], manifest()["StatefulSet"]["spec"]
     pod = sets["template"]["spec"]
@@ -82,11 +109,7 @@ def test_manifest_is_consistent_and_its_settings_load(monkeypatch: pytest.Monkey
     assert mounted == {one["name"] for one in pod["volumes"]} | {
         one["metadata"]["name"] for one in sets["volumeClaimTemplates"]
     }
-    filled = {"metadata.name": "meshnode-1", "status.podIP": "10.1.2.3"}
-    for variable in container["env"]:
-        value = variable.get("value") or filled[variable["valueFrom"]["fieldRef"]["fieldPath"]]
-        monkeypatch.setenv(variable["name"], value)
-    config = Config.load()
+    config = load_settings(container, monkeypatch)
     name, replicas = service["metadata"]["name"], sets["replicas"]
     assert config.seeds == tuple(f"{name}-{number}.{name}:7700" for number in range(replicas))
     assert config.bootstrap_expect == replicas
@@ -100,9 +123,10 @@ def test_manifest_is_consistent_and_its_settings_load(monkeypatch: pytest.Monkey
         Config.load()
 
 
-def test_manifest_meets_the_restricted_pod_security_level() -> None:
+@pytest.mark.parametrize("kind", ["StatefulSet", "Deployment"])
+def test_manifest_meets_the_restricted_pod_security_level(kind: str) -> None:
     """The controls of the Pod Security Standards, which include those of the baseline level."""
-    template = manifest()["StatefulSet"]["spec"]["template"]
+    template = manifest()[kind]["spec"]["template"]
     pod = template["spec"]
     assert "annotations" not in template["metadata"]  # which could set an AppArmor profile
     assert not {"hostNetwork", "hostPID", "hostIPC", "initContainers", "ephemeralContainers"} & pod.keys()
@@ -117,8 +141,9 @@ def test_manifest_meets_the_restricted_pod_security_level() -> None:
         assert not any("host" in probe["httpGet"] for name, probe in container.items() if name.endswith("Probe"))
 
 
-def test_manifest_runs_the_image_that_its_instructions_build() -> None:
-    (container,) = manifest()["StatefulSet"]["spec"]["template"]["spec"]["containers"]
+@pytest.mark.parametrize("kind", ["StatefulSet", "Deployment"])
+def test_manifest_runs_the_image_that_its_instructions_build(kind: str) -> None:
+    (container,) = manifest()[kind]["spec"]["template"]["spec"]["containers"]
     assert f"docker build -t {container['image']} " in (FILES / "kubernetes.yaml").read_text()
     assert container["imagePullPolicy"] == "IfNotPresent"
 
@@ -140,7 +165,7 @@ def test_systemd_unit_is_valid_and_its_settings_load(tmp_path: Path, monkeypatch
             monkeypatch.setenv(variable, value)
     monkeypatch.setenv("MESHNODE_CONFIG_FILE", str(FILES / "meshnode.toml"))
     config = Config.load()
-    assert (config.bind, config.data_dir) == ("0.0.0.0", Path("/var/lib/meshnode"))
+    assert (config.bind, config.data_dir, config.accept_apps) == ("0.0.0.0", Path("/var/lib/meshnode"), None)
 
     if shutil.which("systemd-analyze") is None:
         return  # the remaining checks need systemd

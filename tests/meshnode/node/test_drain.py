@@ -115,5 +115,5 @@ def test_leave_timeout_still_limits_the_drain_of_older_configurations(settings, 
     ],
 )
 def test_the_shipped_grace_periods_outlast_a_drain(file, setting):
-    [seconds] = re.findall(rf"{setting}(\d+)", (ROOT / "docker" / file).read_text())
-    assert int(seconds) >= meshnode.Config().drain_timeout_s + 30
+    periods = re.findall(rf"{setting}(\d+)", (ROOT / "docker" / file).read_text())
+    assert min(map(int, periods)) >= meshnode.Config().drain_timeout_s + 30
