@@ -20,7 +20,7 @@ from tests.support.ports import free_base
 from tests.support.waiting import wait_until
 
 GUIDES = "core first-job paused-job three-hosts sweep select-demos share-a-gpu deploy team-budget upgrade-and-restore"
-TESTED_ELSEWHERE = "optimize testing"  # in test_tutorial.py and tests/e2e/test_testing_cluster.py
+TESTED_ELSEWHERE = "optimize testing kubernetes slurm"  # test_tutorial.py, e2e/test_testing_cluster.py, tests/deploy
 
 
 def listens(port):
