@@ -11,7 +11,7 @@ FULL_DEMO := $(BIN)/python -m examples.demo --full --nodes 5
 # module, which takes two thirds of a node's startup time.
 export PYTHONDONTWRITEBYTECODE :=
 
-.PHONY: demo demo-full demo-llm llm install test acceptance clients install-clients replay docker-test docs seeds chaos lint ruff spelling mypy bench soak clean
+.PHONY: demo demo-full demo-llm llm install test acceptance clients install-clients replay docker-test deploy-test docs seeds chaos lint ruff spelling mypy bench soak clean
 
 demo: $(DEMO_READY)  ## a variable, a demo selection and a DSPy job on a mesh whose nodes are killed, in about a minute
 	$(BIN)/python -m examples.demo
@@ -68,6 +68,9 @@ $(CLIENTS)/js/.ready: tests/clients/package.json
 
 docker-test: $(READY)  ## nodes in containers; needs a Docker engine, or: sh .ci/docker make docker-test
 	$(BIN)/python -m pytest -m docker tests/docker
+
+deploy-test: $(READY)  ## the shipped files on real Kubernetes, Slurm and systemd; for one: make deploy-test SYSTEMS=slurm
+	sh tests/deploy/run $(BIN)/python $(SYSTEMS)
 
 docs: .make/docs/.ready  ## the documentation site, in build/docs/site; fails on any warning
 	.make/docs/bin/python .ci/build_docs.py
