@@ -125,7 +125,7 @@ def exception_for(answer: Answer, body: bytes) -> MeshError:
         case Verdict.INVALID | Verdict.UNSUPPORTED:
             return InvalidInput(message)
         case Verdict.BUDGET if error.get("reason") == BudgetUsedUp.code:
-            return BudgetUsedUp(message, run_id=str(error.get("run_id", "")))
+            return BudgetUsedUp(message if answer.endpoint else payload, run_id=str(error.get("run_id", "")))
         case Verdict.NO_CREDIT:
             return RemoteError(message, code="http_402")
         case Verdict.KEY_REJECTED if answer.status != 403:
