@@ -35,7 +35,7 @@ from meshnode.workers.process_host import Interpreter, ProcessHost
 
 if TYPE_CHECKING:
     from meshnode.cluster.security.keyring import KeyRing
-from meshnode.core.config.node import Config
+    from meshnode.core.config.node import Config
 
 log = structlog.get_logger("meshnode.deploy")
 

@@ -54,7 +54,7 @@ from meshnode.workers.protocol import Task
 
 if TYPE_CHECKING:
     from meshnode.cluster.security.keyring import KeyRing
-from meshnode.core.config.node import Config
+    from meshnode.core.config.node import Config
 
 log = structlog.get_logger("meshnode.tasks")
 
