@@ -43,7 +43,7 @@ async def change_configuration(request: Request) -> Response:
         members.setdefault(one["node_id"], Member(name=one["name"], node_id=one["node_id"], state="dead", address=""))
     replicas = [*(status["voters"] or ()), *(status["learners"] or ())]
     copies = node.detached.redundancy.census if body.op == "remove" and "wait" in request.query_params else None
-    absent = () if copies is None else _absent(members.values(), copies.holders())
+    absent = () if copies is None else absent_nodes(members.values(), copies.holders())
     target = resolve_target(body, members.values(), replicas, absent)
     leader = status["leader"]
     if leader is None:
@@ -57,9 +57,10 @@ async def change_configuration(request: Request) -> Response:
     return json_response({key: status.get(key) for key in shown} | {"node": target})
 
 
-def _absent(members: Iterable[Member], holders: Collection[str]) -> Collection[str]:
-    """Return the id of one stopped node for each name, preferring one that still holds runs."""
-    stopped = (one for one in members if one.role == "node" and one.state in ("dead", "left"))
+def absent_nodes(members: Collection[Member], holders: Collection[str]) -> Collection[str]:
+    """Return the id of one stopped node for each name that no live node has, preferring one that still holds runs."""
+    in_use = {one.name for one in members if one.state not in ("dead", "left")}
+    stopped = (one for one in members if one.role == "node" and one.name not in in_use)
     return {one.name: one.node_id for one in sorted(stopped, key=lambda one: one.node_id in holders)}.values()
 
 
@@ -80,6 +81,7 @@ def resolve_target(
     ids = [one.node_id for one in wanted or matches] or [change.node]
     if change.op == "remove" and raft_ids:
         ids = [one for one in ids if one in raft_ids] or [one for one in ids if one in absent]
+        ids = ids or [one.node_id for one in matches if one.node_id in raft_ids]  # the leader explains that it is alive
         if not ids:
             raise InvalidInput(f"{change.node} is neither a voter nor a learner, so nothing was changed")
     if len(ids) > 1:

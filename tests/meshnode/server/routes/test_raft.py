@@ -6,7 +6,7 @@ import pytest
 
 from meshnode.errors import InvalidInput
 from meshnode.mesh import Member, MemberState
-from meshnode.server.routes.raft import RaftChangeBody, resolve_target
+from meshnode.server.routes.raft import RaftChangeBody, absent_nodes, resolve_target
 
 
 def member(name: str, node_id: str, state: MemberState = "alive") -> Member:
@@ -26,6 +26,11 @@ def test_unknown_node_is_rejected() -> None:
 
 def test_a_stopped_node_without_a_vote_can_be_removed_for_the_sake_of_its_runs() -> None:
     assert resolve_target(RaftChangeBody("remove", "c"), MEMBERS, DECIDING, ["id-c"]) == "id-c"
+
+
+def test_a_predecessor_is_not_removed_in_place_of_a_server_that_still_looks_alive() -> None:
+    assert list(absent := absent_nodes(MEMBERS, ["id-old"])) == ["id-c"]
+    assert resolve_target(RaftChangeBody("remove", "b"), MEMBERS, ["id-a", "id-new"], absent) == "id-new"
 
 
 def test_duplicate_name_resolves_by_operation() -> None:
