@@ -109,9 +109,10 @@ class Backups:
         if unreadable := [run for run in damaged if run not in complete]:
             warnings.append(f"these runs are missing, because they are damaged: {_some(unreadable)}")
         met = complete | damaged.keys()
-        if lost := [run for run, record in records.items() if run not in met and record.status != "deleted"]:
+        now = (state.machine.runs.get(run) for run in records if run not in met)
+        if lost := [record.run_id for record in now if record is not None and record.status != "deleted"]:
             warnings.append(f"no copy of these detached runs or jobs could be read: {_some(lost)}")
-        yield End(len(complete), warnings, damaged=unreadable)
+        yield End(len(complete), warnings, damaged=unreadable, unreachable=lost)
 
     async def _spend_of(self, member: Member) -> AsyncIterator[SpendRows]:
         for table in get_args(Table):  # hourly rows first, because they may be rolled up meanwhile

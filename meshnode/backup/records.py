@@ -67,13 +67,14 @@ class RunPage(msgspec.Struct, array_like=True, frozen=True, tag="run"):
 class End(msgspec.Struct, array_like=True, frozen=True, tag="end"):
     """The last record. warnings: what the backup lacks. failure: why it was aborted, which makes it invalid.
 
-    damaged: the runs that it lacks because they are damaged.
+    damaged: the runs that it lacks because they are damaged. unreachable: those of which it met no copy.
     """
 
     runs: int = 0
     warnings: list[str] = []
     failure: str = ""
     damaged: list[str] = []
+    unreachable: list[str] = []
 
 
 Record: TypeAlias = Header | StateChunk | SpendRows | RunPage | End

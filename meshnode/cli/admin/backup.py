@@ -56,6 +56,11 @@ def backup(file: Path, node: MeshConnection, as_json: bool) -> None:
                 end = next(record for record in read_records(copy) if isinstance(record, End))
             if end.damaged and file.is_file():  # it may have the last intact copies
                 raise _damaged(end.damaged, f"{file} was not replaced, so back up to a new file")
+            if end.unreachable and file.is_file():
+                raise MeshError(
+                    f"{file} was not replaced, because no copy of {len(end.unreachable):,} runs, such as "
+                    f"{end.unreachable[0]}, could be read; start their hosts, or back up to a new file"
+                )
             pending.commit()
     except DamagedBackup as error:
         raise MeshError(f"no backup was written, because {error}; see the node's log, and retry") from None

@@ -55,6 +55,8 @@ def test_damage_is_named_and_one_restore_repairs_it(machines):
 
     execute(store, "DELETE FROM meshnode_fences")
     assert "restore a backup" in server(f"runs wait {run}", code=1)
+    execute(store, "DELETE FROM meshnode_runs")
+    assert "good was not replaced, because no copy of 1 runs" in server("backup good", code=1)
 
 
 def test_a_node_of_the_replaced_epoch_leaves_a_restored_job_in_a_shared_store(machines, tmp_path):
