@@ -20,12 +20,14 @@ from meshnode.detached.chunks import CHUNK_BYTES
 from meshnode.jobs.downloads import LINKS
 from meshnode.jobs.result_list import StoredFile
 from meshnode.jobs.workspace import OWN_FILES
+from meshnode.shipping.dotenv_files import is_dotenv
 from meshnode.shipping.project import Project
 
 MAX_FILES = 10_000
 MAX_BYTES = 1 << 30
 CROWD = 100  # a file among fewer is not taken for part of a cache
 RECENT_S = 1.0  # a second write within a clock tick leaves a file's times as they are
+COARSE_TIME_NS = 2 * 10**9  # some file systems round modification times by this much
 _GENERATED = re.compile(
     r"(.*/)?(__pycache__|\.venv|node_modules|\.ipynb_checkpoints|[^/]*\.egg-info)"
     r"|home/(\.(cache|dspy_cache|ipython|npm|nv|triton)|Library/Caches)|tmp/data-gym-cache"
@@ -74,6 +76,7 @@ class Scanner:
         self._submitted = {f"project/{one.path}": one for one in submitted.files}
         self._links = {f"project/{path}" for path in submitted.links} | LINKS.keys()
         self._sealed = {f"project/{path}" for path in submitted.sealed_files}  # their content is unknown
+        self._modified_ns = submitted.modified_ns
         self._is_kept = is_kept
         self._unchanged: dict[str, Stamp] = {}
 
@@ -124,6 +127,9 @@ class Scanner:
     def _is_as_submitted(self, path: str, stamp: Stamp) -> bool:
         if (submitted := self._submitted.get(path)) is None or submitted.size != stamp.size:
             return False
+        modified_ns = self._modified_ns.get(path.removeprefix("project/"))
+        if modified_ns and abs(stamp.modified_ns - modified_ns) > COARSE_TIME_NS and not is_dotenv(path):
+            return False  # the job has written it again, as into an output folder that was sent along
         if self._unchanged.get(path) != stamp:
             if (seen := self.snapshot(path)) is None or seen.digest != submitted.digest:
                 return False

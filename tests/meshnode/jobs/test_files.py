@@ -1,6 +1,7 @@
 """Results are the new and changed files, and saving them loses nothing."""
 
 import hashlib
+import os
 
 import pytest
 
@@ -29,6 +30,17 @@ def test_only_new_and_changed_regular_files_are_results(tmp_path, monkeypatch):
     chosen = changes.within_limits({path: one.size for path, one in found.items()})
     assert (sorted(chosen), found.keys() - chosen) == (["project/12:30.log", "project/changed"], {"project/large"})
     assert list(others) == ["project/link"]
+
+
+def test_a_file_that_is_written_again_with_its_submitted_content_is_a_result(tmp_path):
+    (folder := tmp_path / "project").mkdir()
+    for name in ("input.txt", "result.txt", ".env"):
+        (folder / name).write_text("A=1\n")
+        os.utime(folder / name, (1000, 1000))
+    project, _ = scan_project(folder)
+    for name in ("result.txt", ".env"):
+        (folder / name).write_text("A=1\n")
+    assert list(changes.Scanner(tmp_path, project).changed_files()[0]) == ["project/result.txt"]
 
 
 @pytest.mark.parametrize("cache", ["{n}.json", "cache/{n}", "out/{n}.json", "{n}/entry", "c/{shard}/{n}/entry.json"])
