@@ -71,8 +71,8 @@ class NamedPaths:
             if os.path.normpath(word) not in accepted and _has_files(outside):
                 common = shlex.quote(os.path.commonpath([self._root, outside.parent]))
                 raise InvalidInput(
-                    f"{source} names {word}, which the job would not find; send it with --folder {common} and "
-                    f"name it from the job's folder, or if it is only written, add {word} to {IGNORE_FILE}; {IN_PLACE}"
+                    f"{source} names {word}, which the job would not find; send it with --folder {common}, "
+                    f"or if it is only written, add {word} to {IGNORE_FILE}; {IN_PLACE}"
                 )
         for path, word in self.inside.items():
             rule = next((one for one in excluded if f"{path}/".startswith(f"{one.rstrip('/')}/")), None)
@@ -87,8 +87,8 @@ class NamedPaths:
                 )
             if missing := [rule] if rule else [one for one in below if one not in project.withheld_files]:
                 warnings.append(
-                    f"{source} names {word}, but {abbreviated(missing, 3)} is not sent; "
-                    f"to send it, add !{missing[0]} to {IGNORE_FILE}"
+                    f"{source} names {word}, but {abbreviated(missing, 3)} {'are' if missing[1:] else 'is'} not sent; "
+                    f"if the job reads that, add !{missing[0]} to {IGNORE_FILE}"
                 )
         if self._absolute:
             warnings.append(

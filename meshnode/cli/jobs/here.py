@@ -49,6 +49,8 @@ def run_here(packed: Package, node: MeshConnection, out: Path | None, *, as_json
             folder, spent = out or Path("results", job.run_id), await spent_on(temporary.mesh, job.run_id)
             result = msgspec.to_builtins(await job.result()) | {"spent_usd": spent and spent.usd}
             result["unconfirmed_usd"] = spent and spent.unconfirmed_usd
+            stored = await temporary.detached.store.call(lambda store: store.load_run(job.run_id))
+            result["score"] = (stored.summary or {}).get("score")
             return result, await download(job, folder), error
 
     result, saved, error = run_on_temporary_node(config, execute)

@@ -102,7 +102,8 @@ def wait_for_job(
         "failed": f"after fixing it, keep its responses with `meshnode submit --reuse {run} …`",
         "paused": f"continue with `meshnode runs resume {run}`, and --budget-usd for a new total",
     }.get(status["status"], "")
-    outcome = {name: status.get(name) for name in ("status", "reason", "spent_usd", "unconfirmed_usd", "spend_lacks")}
+    shown = ("status", "reason", "score", "spent_usd", "unconfirmed_usd", "spend_lacks")
+    outcome = {name: status.get(name) for name in shown}
     finish_job(result | outcome, saved, "" if result.get("needs_option") else advice, as_json=as_json)
 
 
@@ -182,6 +183,7 @@ def _print_result(result: Mapping[str, Any], saved: Mapping[str, Path] | None) -
         "run": result["run"],
         "status": result["status"],
         "exit code": result["exit_code"],
+        "score": None if result.get("score") is None else f"{result['score']:.6g}",
         "host": result["host"] or None,
         "time": f"{result['seconds']:.1f} s" + (f" in {result['attempts']} attempts" if result["attempts"] > 1 else ""),
         "responses": f"{replay['requested']:,} new, {replay['replayed']:,} of {replay['recorded']:,} replayed"

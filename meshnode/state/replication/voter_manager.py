@@ -132,7 +132,11 @@ class VoterManager:
                         await self._until(lambda: node in replica.configuration.members)
                 case "remove":
                     if node in self._live_nodes():
-                        raise InvalidInput(f"{node} is alive and would be added again; use `meshnode leave`")
+                        name = next(one.name for one in self._mesh.members() if one.node_id == node)
+                        raise InvalidInput(
+                            f"{name} is alive and would be added again; use `meshnode leave` there, or if it has just "
+                            f"died, retry in a few seconds"
+                        )
                     await self.remove_node(node)
         except Refused as error:
             raise InvalidInput(str(error)) from None
