@@ -20,6 +20,7 @@ from meshnode.errors import StorageError
 from meshnode.jobs.attempt import UserShell
 from meshnode.jobs.execution import Execution, Site
 from meshnode.jobs.local_command import LocalCommand
+from meshnode.jobs.process import GRACE_S
 from meshnode.jobs.replay.attempt_gateway import AttemptGateway, open_attempt_gateway
 from meshnode.jobs.startup._meshnode_evaluations import FILE as EVALUATIONS_VARIABLE
 from meshnode.jobs.unseen_connections import UnseenConnections
@@ -28,6 +29,7 @@ from meshnode.shipping.dotenv_files import defined_names, is_dotenv
 
 FOLDER_SETTING = "folder"  # of the run: where its command ran
 WATCH_S = 0.2
+SLOW_STOP_S = 2.0  # an interactive shell, for one, ignores SIGTERM
 MAX_TITLE_WORDS = 5
 _PLAIN_WORD = re.compile(r"-m|[\w./][\w./+-]{0,79}")
 
@@ -67,6 +69,7 @@ class InPlaceExecution(Execution):
             variables = self._variables(gateway) | {EVALUATIONS_VARIABLE: str(private / "evaluations.jsonl")}
             unseen = UnseenConnections(int(gateway.server.address.rpartition(":")[2]))
             stack.callback(asyncio.create_task(self._watch(gateway, unseen)).cancel)
+            stack.callback(asyncio.create_task(self._explain_slow_stop(gateway)).cancel)
             stack.callback(lambda: setattr(self._state, "warning", unseen.describe()))
             ending = await self._run_watched(attempt, gateway, lambda: self._command.run(variables))
             if gateway.has_requests:
@@ -88,6 +91,11 @@ class InPlaceExecution(Execution):
             "PYTHONPATH": os.pathsep.join(filter(None, (str(STARTUP), own.get("PYTHONPATH")))),
             **gateway.environment,
         }
+
+    async def _explain_slow_stop(self, gateway: AttemptGateway) -> None:
+        error = await gateway.interrupted()
+        await asyncio.sleep(SLOW_STOP_S)
+        self._notify(f"stopping the command, within {GRACE_S:g} s: {error}")
 
     async def _watch(self, gateway: AttemptGateway, unseen: UnseenConnections) -> None:
         """Sample connections, with at most 1 % of a core, and report why requests are held."""

@@ -37,6 +37,7 @@ class LocalCommand:
     def __init__(self, words: Sequence[str]) -> None:
         self.words = list(words)
         self.variables = dict(os.environ)
+        self.has_started = False
         self.ending: Ending | None = None
         self.signal: int | None = None
         self._open_files = resource.getrlimit(resource.RLIMIT_NOFILE)
@@ -45,6 +46,7 @@ class LocalCommand:
 
     async def run(self, variables: Mapping[str, str]) -> Ending:
         """Run the command to its end, in the main thread. Cancelling this ends it and its descendants first."""
+        self.has_started = True
         with ExitStack() as stack:
             terminal = stack.enter_context(_controlling_terminal())
             loop, modes, started = asyncio.get_running_loop(), _modes_of(terminal), list[subprocess.Popen[bytes]]()

@@ -238,6 +238,24 @@ except KeyboardInterrupt:
 
 
 @pytest.mark.slow
+def test_a_command_that_ignores_sigterm_does_not_hang_unexplained(user):
+    user.script(
+        "import signal; signal.signal(signal.SIGTERM, signal.SIG_IGN); print(os.getpid(), flush=True); ask('one')"
+    )
+    process = user.start("meshnode exec --budget-usd 0.000001 -- python script.py")
+    assert process.stderr.readline().startswith("meshnode: stopping the command, within 30 s: the budget of run")
+    os.kill(int(process.stdout.readline()), signal.SIGKILL)
+    process.communicate(timeout=60)
+    assert process.returncode == 1
+
+
+@pytest.mark.slow
+def test_a_mesh_that_does_not_respond_keeps_the_command_from_starting(user):
+    done = user.run("meshnode exec --seed 127.0.0.1:9 -- echo started", {"MESHNODE_JOIN_TIMEOUT_S": "1"})
+    assert (done.returncode, done.stdout, done.stderr.endswith("add --no-mesh\n")) == (1, "", True)
+
+
+@pytest.mark.slow
 def test_a_command_that_cannot_start_fails_as_in_a_shell(user):
     user.script("")
     done = user.run("meshnode exec -- ./script.py")

@@ -17,7 +17,7 @@ from meshnode.cli.common.output import print_status
 from meshnode.cli.connection.flags import mesh_options, no_mesh_option
 from meshnode.cli.connection.mesh_connection import MeshConnection
 from meshnode.core.text.money import dollars
-from meshnode.errors import BudgetUsedUp, MeshError
+from meshnode.errors import AppError, BudgetUsedUp, JoinError, MeshError, NoLeader, Unreachable
 
 if TYPE_CHECKING:
     from meshnode.evaluation.results import Spent
@@ -62,18 +62,26 @@ def exec_command(words: tuple[str, ...], node: MeshConnection, **options: Any) -
 
     async def execute(temporary: Node) -> tuple[JobResult, Spent | None, MeshError | None, float]:
         job, error = await temporary.jobs.run_in_place(command, options, _say)
+        if error is not None and not command.has_started:
+            raise error
         is_own_budget = isinstance(error, BudgetUsedUp) and error.run_id == job.run_id
         refusals = await take_refusals(temporary.mesh, job.run_id) if is_own_budget else ()
         needed_usd = max((one.need / NANO for one in refusals), default=0.0)
         return await job.result(), await spent_on(temporary.mesh, job.run_id), error, needed_usd
 
-    result, spent, error, needed_usd = run_on_temporary_node(node.optional_mesh_config(use_local_nodes=True), execute)
+    config = node.optional_mesh_config(use_local_nodes=True)
+    try:
+        result, spent, error, needed_usd = run_on_temporary_node(config, execute)
+    except (JoinError, NoLeader, Unreachable) as problem:
+        if command.has_started or not config.seeds:
+            raise
+        raise MeshError(f"{problem}; to run the command without the mesh and its limits, add --no-mesh") from None
     _report(result, spent, options["budget_usd"])
     if command.ending is None:
         _say(f"error: the command was stopped: {error}")
         _print_continuation(result, needed_usd, words, options, node)
-    elif error is not None and (result.totals.failed or command.ending.code in (126, 127)):
-        _say(f"error: {error}")
+    elif error and (not isinstance(error, AppError) or result.totals.failed or command.ending.code in (126, 127)):
+        _say(f"error: {error}")  # any other is only the command's own exit code
     if command.signal in _REPEATED_SIGNALS:  # so that a calling shell reacts as it would without meshnode
         signal.signal(command.signal, signal.SIG_DFL)
         os.kill(os.getpid(), command.signal)
