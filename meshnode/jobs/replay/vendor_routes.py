@@ -65,8 +65,9 @@ class VendorRoutes:
         root, given = f"{address.base.removesuffix('/v1')}/{address.key}", job.provider_variables
         usual = GatewayAddress(f"{root}/v1", address.key).vendor_environment
         self.environment = {**address.environment, GATEWAY_VARIABLE: root, DIRECT_VARIABLE: " ".join(job.direct)}
-        self._shell = job.shell and ShellVariables(root, address.key, job.shell, job.direct, offered)
-        if self._shell is not None:
+        self._shell: ShellVariables | None = None
+        if job.shell is not None:
+            self._shell = ShellVariables(root, address.key, job.shell, job.direct, offered)
             self.environment |= self._shell.environment
             return
         for vendor in VENDORS.values():

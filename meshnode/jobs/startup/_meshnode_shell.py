@@ -47,7 +47,7 @@ def _fall_back_on(placeholders: Mapping[str, str]) -> None:
                 return placeholders[name]
             raise
 
-    type(os.environ).__getitem__ = get  # type: ignore[method-assign,assignment] # the class is os's own
+    type(os.environ).__getitem__ = get  # type: ignore[method-assign] # the class is os's own
 
 
 def _is_last_resort(frame: Any) -> bool:
