@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import random
+from importlib.metadata import version
 from pathlib import Path
 
 import pytest
@@ -21,9 +22,11 @@ from tests.support.waiting import until
 
 pytestmark = pytest.mark.timeout(600)  # each script imports several SDKs, which is slow under load
 
-TUNE = (Path(model.__file__).parent / "scripts" / "tune.py").read_text()
 KILL_AFTER = 100
 # The scripts import LiteLLM first: DSPy 3.4 imports it and the OpenAI SDK lazily, which can break later imports.
+# Its threads can also see them half imported.
+PRELOAD = "import litellm, openai\n" if version("dspy").startswith("3.4.") else ""
+TUNE = PRELOAD + (Path(model.__file__).parent / "scripts" / "tune.py").read_text()
 CLIENTS = """
 import asyncio, json
 import anthropic, litellm, openai, dspy
