@@ -118,7 +118,7 @@ class CopyCensus:
         if not (by_copies := self._by_copies()):
             return
         now, members = asyncio.get_running_loop().time(), self._placement.candidates()
-        best = min((_rank(one) for one in self._mesh.members() if not one.retiring), default=STEADY)
+        steadiest = self._steadiest_rank()
         stores: dict[str, list[tuple[Member, Inventory]]] = {}
         for member in members:
             if (known := self._inventory_of(member)) is not None and known.store is not None:
@@ -137,7 +137,7 @@ class CopyCensus:
                 is_server |= any(known.store and known.store.is_server for _, known in found)
                 if hosts := [member for member, _ in found] + ([recent[copy.node]] if copy.node in recent else []):
                     ranks[copy] = min(map(_rank, hosts))
-            is_steady = is_server or any(one <= best for one in ranks.values())
+            is_steady = is_server or any(one <= steadiest for one in ranks.values())
             return Group(records, ranks.keys(), 2 if is_server else len(ranks), is_steady)
 
         incomplete = self.incomplete_runs()
@@ -177,7 +177,7 @@ class CopyCensus:
         found: list[RunRecord] = []
         alive = {one.node_id for one in self._placement.candidates()}
         with_room = {store.id: best for store, best in self._stores().items() if store.accepts}
-        steadiest = min((_rank(one) for one in self._mesh.members() if not one.retiring), default=STEADY)
+        steadiest = self._steadiest_rank()
         for group in self.groups():
             absent = [copy.node for copy in group.records[0].copies if copy.node not in alive]
             targets = [best for store, best in with_room.items() if all(one.store != store for one in group.confirmed)]
@@ -227,6 +227,10 @@ class CopyCensus:
                     if isinstance(polled, LiveProgress):
                         return True
         return False
+
+    def _steadiest_rank(self) -> int:
+        """Return the best rank among the members that stay, whether they are up or down."""
+        return min((_rank(one) for one in self._mesh.members() if not one.retiring), default=STEADY)
 
     def _stores(self) -> dict[StoreInfo, int]:
         """Return the live nodes' stores as far as they are known, each with the rank of its steadiest node."""
