@@ -1,4 +1,4 @@
-"""What a job's command was given arrives, or is named at submission."""
+"""A job's input files and variables are sent, or reported as missing at submission."""
 
 import os
 
