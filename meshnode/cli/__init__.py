@@ -39,7 +39,7 @@ def main() -> None:
     except MeshError as error:
         _fail(str(error), 1)
     except KeyboardInterrupt:
-        sys.exit(130)
+        sys.exit(_interrupted())
     except BrokenPipeError:
         from meshnode.cli.common.output import result_stream
 
@@ -71,9 +71,16 @@ def _run() -> int:
     except click.ClickException as error:
         _fail(error.format_message(), 1)
     except click.Abort:
-        return 130
+        return _interrupted()
     # Outside standalone mode, click returns the code passed to `ctx.exit`, or the command's return value.
     return code if isinstance(code, int) else 0
+
+
+def _interrupted() -> int:
+    """Return the exit code for Ctrl-C. Call it while the exception still keeps the interrupted objects alive."""
+    # Ctrl-C can stop any constructor halfway. Python would print a traceback when that object's finalizer fails.
+    sys.unraisablehook = lambda _: None
+    return 130
 
 
 def _suggest_command(error: click.UsageError) -> str:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
 import re
 import signal
 import sys
@@ -257,6 +258,17 @@ async def test_ctrl_c_cancels_the_evaluation_at_the_node(meshnode: CommandLine, 
         process.send_signal(signal.SIGINT)
         out, err = await process.communicate()
         await node.cancelled.wait()
+    assert (process.returncode, out, err.strip()) == (130, b"", b"")
+
+
+async def test_ctrl_c_inside_a_constructor_prints_no_traceback(meshnode, node, tmp_path):
+    (tmp_path / "sitecustomize.py").write_text(
+        "import http.client, signal\nhttp.client.HTTPResponse.__init__ = lambda *_, **__: signal.raise_signal(2)\n"
+    )
+    path = os.pathsep.join([str(tmp_path), meshnode.environment["PYTHONPATH"]])
+    # Before Python 3.13, only development mode reports the errors of a file's finalizer.
+    process = await meshnode.start_interpreter("members", PYTHONPATH=path, PYTHONDEVMODE="1", PYTHONWARNINGS="ignore")
+    out, err = await process.communicate()
     assert (process.returncode, out, err.strip()) == (130, b"", b"")
 
 
