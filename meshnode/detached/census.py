@@ -219,12 +219,12 @@ class CopyCensus:
             )
 
     async def _is_copying(self, records: Sequence[RunRecord]) -> bool:
-        """Return whether an owner is working on one of these inactive runs, as it does for long on a large one."""
-        for record in [one for one in records if one.status not in ACTIVE][:64]:
+        """Return whether an owner is copying one of these runs, which takes long for a large one."""
+        for record in records[:64]:
             with suppress(MeshError):
                 if any(one.node_id == record.owner and one.state == "alive" for one in self._mesh.members()):
                     polled = await self._mesh.request(record.owner, PollOwner(record.run_id), timeout_s=POLL_S)
-                    if isinstance(polled, LiveProgress):
+                    if isinstance(polled, LiveProgress) and (polled.is_copying or record.status not in ACTIVE):
                         return True
         return False
 

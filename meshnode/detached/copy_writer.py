@@ -76,6 +76,11 @@ class CopyWriter:
         """Whether a write has been waiting for the mirror or for a leader."""
         return self._writing.locked() and self._clock() > self._write_began_at + LEASE_S
 
+    @property
+    def is_copying(self) -> bool:
+        """Whether a new copy is being written. An attempt that fails ends this until the next one."""
+        return self._incoming is not None
+
     async def fence(self) -> None:
         """Fence the listed copies, so that they reject writes from earlier owners. Call before reading anything."""
         await self.store.write(self._run_id, fence_of(self._epoch), Delta())

@@ -107,7 +107,7 @@ class LiveProgress(msgspec.Struct):
     """The latest progress of a run, as reported by its owner.
 
     details: the executor's own report. A status shows its "waiting", "failed" and "failures". waiting_since,
-    is_stopping: see `RunStatus`.
+    is_stopping: see `RunStatus`. is_copying: whether a new copy is being written; only a poll's reply says so.
     """
 
     done: int = 0
@@ -116,6 +116,7 @@ class LiveProgress(msgspec.Struct):
     details: dict[str, Any] | None = None
     waiting_since: float | None = None
     is_stopping: bool = False
+    is_copying: bool = False
 
     @property
     def is_queued(self) -> bool:

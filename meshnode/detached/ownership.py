@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from typing import Any, Literal, TypeAlias
 
 import structlog
+from msgspec.structs import replace
 
 from channels.text import readable
 from consensus.machines.runs import ACTIVE, ClaimRun, Copy, ReportRun, RunRecord
@@ -183,7 +184,7 @@ class RunOwnership:
             await self._mesh.state.barrier("linearizable", POLL_S)
             self._reconcile()
         owned = self._owned.get(message.run_id)
-        return None if owned is None else owned.progress
+        return None if owned is None else replace(owned.progress, is_copying=owned.writer.is_copying)
 
     # Ownership.
 

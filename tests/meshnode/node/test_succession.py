@@ -5,9 +5,12 @@ import shutil
 
 import pytest
 
+from meshnode.detached.census import WAIT_S
+from meshnode.detached.copy_writer import CopyWriter
 from meshnode.errors import Unreachable
 from meshnode.server.health import why_not_ready
 from tests.meshnode.detached.test_redundancy import copies, finished
+from tests.meshnode.detached.test_runs import EXAMPLES
 from tests.meshnode.detached.test_runs import lab as lab
 from tests.meshnode.nodes import sees_voters
 from tests.support.waiting import until
@@ -67,6 +70,27 @@ async def test_a_run_that_cannot_be_copied_does_not_block_readiness(lab, monkeyp
     await until(lambda: "1 runs are being copied" in (why_not_ready(b) or ""))
     await until(lambda: why_not_ready(b) is None)
     assert b.health()["copies"]["status"] == "degraded"
+
+
+async def test_a_slow_copy_of_a_running_run_delays_readiness_until_it_is_complete(lab, monkeypatch):
+    backfill, began, may_end = CopyWriter._backfill, asyncio.Event(), asyncio.Event()
+
+    async def slow_backfill(*arguments):
+        began.set()
+        await may_end.wait()
+        await backfill(*arguments)
+
+    monkeypatch.setattr(CopyWriter, "_backfill", slow_backfill)
+    run = await (await start(lab, "a")).detached.evaluate("echo", EXAMPLES)
+    b = await lab.start("b", data_dir=lab.folder / "b")
+    await began.wait()
+    monkeypatch.setattr("meshnode.detached.census.STALL_S", 0.0)
+    await asyncio.sleep(8 * WAIT_S)  # readiness must not come, so there is no condition to wait for
+    assert why_not_ready(b) is not None
+    may_end.set()
+    await until(lambda: why_not_ready(b) is None)
+    await until(lambda: copies(lab, run) == ["a", "b"])
+    lab.gate.set()
 
 
 async def test_a_removal_waits_for_new_copies_and_fails_while_the_disk_is_needed(lab, monkeypatch):
