@@ -67,7 +67,7 @@ class _NodeCollector(Collector):
         yield from _consensus(status)
         yield from _channels(status.get("channels") or {})
         yield from _evaluations(status.get("evaluated") or {})
-        yield from _detached_runs(self._node)
+        yield from _detached_runs(self._node, health.get("copies") or {})
         yield from _jobs(self.jobs) if self.jobs else ()
         yield from _errors(status.get("errors") or {})
         yield from _spans(self._node.spans)
@@ -268,7 +268,7 @@ def _evaluations(evaluated: Mapping[str, int]) -> Iterator[Metric]:
         yield examples
 
 
-def _detached_runs(node: ServedNode) -> Iterator[Metric]:
+def _detached_runs(node: ServedNode, copies: Mapping[str, Any]) -> Iterator[Metric]:
     """Yield counts for the whole mesh, which all nodes agree on, and the waits of the runs that this node owns."""
     records = list(node.mesh.state.machine.runs)
     counts = GaugeMetricFamily("meshnode_detached_runs", "The mesh's detached runs, by status.", labels=["status"])
@@ -281,7 +281,6 @@ def _detached_runs(node: ServedNode) -> Iterator[Metric]:
         "Active detached runs whose coordinator is down, or which no node could start.",
         value=sum(one.status in ACTIVE and (one.owner not in alive or bool(one.reason)) for one in records),
     )
-    copies = node.detached.redundancy.health()
     for name, which in (("one_copy", "only one"), ("unreachable", "no"), ("no_steady_copy", "no steady,")):
         yield GaugeMetricFamily(
             f"meshnode_detached_runs_{name}", f"Detached runs with {which} reachable copy.", value=copies.get(name, 0)
