@@ -5,7 +5,10 @@ from __future__ import annotations
 import json
 import math
 import os
+from collections import deque
+from collections.abc import Iterator
 from contextlib import suppress
+from itertools import islice
 from pathlib import Path
 from typing import Any
 
@@ -14,6 +17,7 @@ from meshnode.errors import InvalidInput
 from meshnode.shipping.project import Project
 
 MAX_BYTES = 64 << 20
+MAX_SUGGESTED = 5
 
 
 def parse_score(option: str) -> tuple[str, str]:
@@ -38,9 +42,11 @@ def read_score(option: str, folder: Path, workdir: str, submitted: Project) -> f
     if file.stat().st_size > MAX_BYTES:
         raise InvalidInput(f"{name} has more than {MAX_BYTES >> 20} MiB")
     try:
-        value = _value_at(_decode(read_leniently(file, limit=MAX_BYTES)), field)
+        document = _decode(read_leniently(file, limit=MAX_BYTES))
+        value = _value_at(document, field)
     except LookupError:
-        raise InvalidInput(f"{name} has no field {field}") from None
+        numbers = ", ".join(islice(_numeric_fields(document), MAX_SUGGESTED))
+        raise InvalidInput(f"{name} has no field {field}{numbers and f' (its numbers include {numbers})'}") from None
     except (ValueError, RecursionError):
         raise InvalidInput(f"{name} is neither JSON nor JSON Lines") from None
     with suppress(OverflowError):
@@ -71,3 +77,18 @@ def _value_at(value: Any, field: str) -> Any:
                 with suppress(LookupError):
                     return _value_at(value[key], field[len(key) + 1 :])
     raise KeyError(field)
+
+
+def _numeric_fields(document: Any) -> Iterator[str]:
+    """Yield the short names of numeric fields, the shallowest first. Of a list, only the last item counts."""
+    pending = deque([("", document)])
+    while pending:
+        field, value = pending.popleft()
+        if len(field) > 60 or not field.isprintable():
+            continue
+        if isinstance(value, dict):
+            pending.extend((f"{field}.{key}", item) for key, item in value.items())
+        elif isinstance(value, list) and value:
+            pending.append((f"{field}.-1", value[-1]))
+        elif field and type(value) in (int, float):
+            yield field[1:]

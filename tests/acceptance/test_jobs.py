@@ -1,6 +1,7 @@
 """A laptop with nothing but the mesh key submits a GEPA script, whose host is then killed."""
 
 import json
+import re
 import shutil
 import signal
 import subprocess
@@ -19,6 +20,7 @@ from tests.support.waiting import wait_until
 pytestmark = pytest.mark.timeout(900)
 
 THREADS = 8  # the script's, and so the most requests in flight
+WRITE_SCORE = """print('{"f1": 0.875}', file=open('score.json', 'w'))\n"""
 
 
 @pytest.fixture
@@ -81,8 +83,10 @@ def test_a_gepa_script_survives_its_host_and_a_bug_in_its_last_line(cluster, ven
     assert "attempt 2 starts" in log
     assert "NameError" in log
 
-    script.write_text(correct)
-    assert "took" in laptop("submit --reuse tuning --out fixed", "tune.py", "gepa").stdout
+    script.write_text(correct + WRITE_SCORE)
+    fixed = laptop("submit --reuse tuning --out fixed --score score.json:f1", "tune.py", "gepa").stdout
+    assert "took" in fixed
+    assert re.search(r"score\W+0.875", fixed)
     assert ((laptop.folder / "fixed/best.json").read_text(), model.billed(vendor)) == (best, paid)
 
 
@@ -95,12 +99,14 @@ def test_a_job_runs_here_without_a_mesh_and_continues_after_its_budget(cluster, 
         "for n in range(30):\n"
         "    ask(model='gpt-4o', messages=[{'role': 'user', 'content': str(n)}], max_tokens=40)\n"
         "print('all answered', file=open('done.txt', 'w'))\n"
-        "print('finished')\n"
+        "print('finished')\n" + WRITE_SCORE
     )
     stopped = laptop("submit --here --name first --budget-usd 0.02", "ask.py", code=1)
     assert "--reuse" in stopped.stderr
     assert 0 < model.billed(vendor) < 30
-    assert "finished" in laptop("submit --here --name second --reuse first --out out", "ask.py").stdout
+    done = laptop("submit --here --name second --reuse first --out out --score score.json:f1", "ask.py").stdout
+    assert "finished" in done
+    assert re.search(r"score\W+0.875", done)
     assert ((laptop.folder / "out/done.txt").read_text(), model.billed(vendor)) == ("all answered\n", 30)
     assert "replayed" in laptop("logs", "second").stdout
 

@@ -60,6 +60,7 @@ def test_an_optimizers_evaluations_are_marked_also_in_its_threads():
         ('{"a": {"gpt-4.1": [1, 0.5]}}', "a.gpt-4.1.-1", 0.5),
         ('{"a": 1}\n{"a": 0}\n', "a", 0),
         ('{"a": 1}', "b", "no field b"),
+        ('{"a": [{"f1": 0.5}], "n": 9, "s": "", "\\n": 1}', "f1", r"no field f1 \(its numbers include n, a.-1.f1\)"),
         ('{"a": [1]}', "a.3", "no field"),
         *((f'{{"a": {value}}}', "a", "not a finite number") for value in ("true", "NaN", '"1"', "null", "9" * 400)),
         *((text, "a", "neither JSON") for text in ("", "a,b", '[\n{"a": 1}')),
