@@ -66,6 +66,7 @@ async def stalled():
     await process.communicate()
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("how", ["blocked", "suspended"])
 @pytest.mark.parametrize("heartbeat_ms", [0, 1], ids=["no-pings", "pings"])
 async def test_a_stalled_process_survives_a_reset_behind_many_packets(zeromq, stalled, how, heartbeat_ms):

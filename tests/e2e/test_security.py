@@ -159,6 +159,7 @@ def test_key_file_mounted_by_a_container_runtime_is_accepted(cluster: Cluster) -
     assert f"chmod 600 {path}" in refused.stderr
 
 
+@pytest.mark.slow
 def test_an_authority_certifies_and_revokes_nodes(cluster: Cluster) -> None:
     key, ca = cluster.folder / "mesh.key", cluster.folder / "mesh-ca.key"
     data = {name: cluster.folder / f"data-{name}" for name in ("a", "b", "bare")}

@@ -5,9 +5,12 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 SCRIPT = "import runpy, sys; runpy.run_module('examples.core', run_name='__main__'); print(*sys.modules)"
 
 
+@pytest.mark.slow
 def test_three_core_nodes_use_all_channels_and_survive_a_kill_without_loading_any_feature():
     done = subprocess.run([sys.executable, "-c", SCRIPT], cwd=Path(__file__).parents[2], capture_output=True, text=True)
     assert done.returncode == 0, done.stderr

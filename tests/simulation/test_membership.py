@@ -231,6 +231,7 @@ def start_alone(cluster: Cluster, original: Node, peers: list[Node], started: in
     return copy
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("seed", range(25))
 def test_a_clone_that_started_alone_stops_before_any_member_accepts_it(seed: int) -> None:
     cluster = Cluster(seed=seed, faults=Faults(loss=0.05))
@@ -257,6 +258,7 @@ def test_a_moved_node_that_started_alone_is_accepted(seed: int) -> None:
     assert not moved.stopped_as_twin
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("seed", range(5))
 def test_a_clone_behind_a_partition_stops_when_it_heals(seed: int) -> None:
     cluster = Cluster(seed=seed, faults=Faults(loss=0.05))

@@ -151,6 +151,7 @@ async def test_a_job_restarts_with_its_seed_on_the_remaining_host_that_accepts_i
     assert "a" in (await job.progress()).spend_lacks
 
 
+@pytest.mark.slow
 async def test_a_job_with_side_effects_restarts_only_on_request(lab):
     await lab.start("a")
     await lab.start("b")
@@ -186,6 +187,7 @@ async def test_jobs_queue_for_a_slot_and_move_to_a_host_with_room(lab):
     assert [(await job.wait()).host for job in (second, third)] == ["b", "a"]
 
 
+@pytest.mark.slow
 async def test_a_job_waits_for_its_first_host_and_keeps_a_copy_on_the_server(lab):
     server = await lab.start("server", accepts=False)
     with pytest.raises(Unreachable, match="or add --here or --wait-for-host"):

@@ -59,6 +59,7 @@ async def test_the_start_of_another_secret_does_not_split_one():
     assert await stored.text() == "[hidden] more"
 
 
+@pytest.mark.slow
 async def test_a_flood_of_a_repetitive_secret_does_not_stall_the_log():
     stored = Stored()
     stored.log.hide(["aaaa"])

@@ -55,6 +55,7 @@ async def tokens_s(base: str, key: str) -> float:
         return tokens / (loop.time() - started_at)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("equal_speeds")
 async def test_an_unchanged_client_gets_twice_the_tokens() -> None:
     running: list[Paced] = []

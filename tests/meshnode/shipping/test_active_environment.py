@@ -49,6 +49,7 @@ def user(tmp_path, monkeypatch):
     return Submitter(tmp_path)
 
 
+@pytest.mark.sweep
 @EVERYWHERE
 @pytest.mark.parametrize(("listed", "version"), [(None, "1"), ("greeting", "1"), ("plugin", "1"), ("greeting>1", "2")])
 async def test_its_versions_apply_unless_the_project_pins_others(user, is_elsewhere, listed, version):

@@ -43,6 +43,7 @@ def run(tmp_path, monkeypatch):
     return run
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     "files",
     [

@@ -114,6 +114,7 @@ async def test_a_seed_forwarded_to_the_nodes_own_port_number_is_not_taken_for_it
     pytest.fail("no free range of ports")
 
 
+@pytest.mark.slow
 async def test_members_switch_to_another_relay_when_theirs_dies(nodes: Nodes, key_file: Path) -> None:
     first, second = await nodes.start("first", key_file=key_file), await nodes.start("second", key_file=key_file)
     a, b = [await nodes.start(name, outbound_only=True, key_file=key_file) for name in "ab"]

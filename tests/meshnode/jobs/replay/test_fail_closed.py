@@ -26,6 +26,7 @@ base = sys.argv[1]
 CHAT = "post(base + '/chat/completions', model='local', messages=[])"
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     "code",
     [

@@ -43,6 +43,7 @@ def test_it_covers_the_topics_and_avoids_the_demos_that_mislead():
     assert max(chosen) < 12
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("useful", "wanted", "budget"), [({2}, 2, 4000), ({0, 1}, 3, 2000)])
 def test_it_mostly_finds_the_useful_demos_when_topics_mislead(useful, wanted, budget):
     """The search starts from three demos of different topics, but only those of the useful topics score."""

@@ -85,6 +85,7 @@ async def down(_task, _caller):
     return TaskReply(error=TaskError("ConnectionError", "the model server is down"))
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(("nodes", "copies"), [(1, 1), (3, 1), (4, 2), (7, 3)])
 def test_each_run_is_made_by_one_node_more_than_may_lie(nodes, copies):
     world = World(nodes)
@@ -96,6 +97,7 @@ def test_each_run_is_made_by_one_node_more_than_may_lie(nodes, copies):
     assert sum(runs) <= estimated_runs(len(TRAIN), nodes, 3)
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("fault", ["lies", "is out of range", "never responds", "is an earlier release", "fails"])
 def test_one_faulty_scorer_in_four_changes_nothing(fault):
     world = World(4)
@@ -127,6 +129,7 @@ def test_a_dead_validator_is_not_waited_for(phase):
     assert world.seconds < 8, "the grace period of a slow validator is 10 s"
 
 
+@pytest.mark.slow
 def test_without_a_deadline_a_slow_model_makes_all_runs():
     fast, slow = World(2), World(2, run_s=8)
     chosen = slow.select()
@@ -154,6 +157,7 @@ def test_nothing_is_certified_if_every_run_fails(nodes):
     assert not any(state.commitments for state in world.meshes[0].state.machine.rounds)
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(("nodes", "kind"), [(1, "ConnectionError"), (3, "KeyError"), (4, "ConnectionError")])
 def test_an_outage_is_waited_out_whatever_its_error(nodes, kind):
     world, began = World(nodes), []
@@ -183,6 +187,7 @@ def test_a_used_up_budget_is_never_a_score(nodes):
     assert not any(state.commitments for state in world.meshes[0].state.machine.rounds)
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(("nodes", "unable", "after"), [(3, 0, 0), (3, 1, 0), (4, 0, 0), (3, 1, 12)])
 def test_a_validator_without_the_model_abstains(nodes, unable, after):
     world = World(nodes)
@@ -194,6 +199,7 @@ def test_a_validator_without_the_model_abstains(nodes, unable, after):
     assert mesh.me.node_id not in dict(chosen.proof.certificate.signatures)
 
 
+@pytest.mark.slow
 def test_the_runs_of_a_loaded_node_are_not_repeated():
     world = World(3)
 
@@ -206,6 +212,7 @@ def test_the_runs_of_a_loaded_node_are_not_repeated():
     assert set(world.scoring_runs.values()) == {1}
 
 
+@pytest.mark.slow
 def test_the_seed_decides_and_the_test_examples_play_no_part():
     world, train = World(3), examples(60)
     chosen = world.select(train)

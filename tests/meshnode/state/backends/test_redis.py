@@ -52,6 +52,7 @@ async def set_until_decided(variables, value):
     raise AssertionError("the outcome stayed unknown")
 
 
+@pytest.mark.slow
 async def test_no_write_and_no_change_is_lost_when_redis_is_killed(own_redis: RedisServer, connect: Open) -> None:
     writer, reader = await connect(own_redis.url, "writer"), await connect(own_redis.url, "reader")
     await writer.register("n", int, 0)
