@@ -24,8 +24,9 @@ def _run_shadowed() -> None:
 if __name__ == "sitecustomize":
     importlib.import_module("_meshnode_clients").install()
     if "_MESHNODE_JOB_SEED" in os.environ:
-        _by_kind = "_meshnode_shell" if "_MESHNODE_JOB_REPLACED" in os.environ else "_meshnode_tracebacks"
-        for _name in ("_meshnode_callers", "_meshnode_seeds", _by_kind):
+        _is_in_place = "_MESHNODE_JOB_REPLACED" in os.environ
+        _by_kind = ["_meshnode_shell"] if _is_in_place else ["_meshnode_tracebacks", "_meshnode_downloads"]
+        for _name in ("_meshnode_callers", "_meshnode_seeds", *_by_kind):
             importlib.import_module(_name).install()
         for _name in ("_meshnode_notes", "_meshnode_order"):
             importlib.import_module(_name).install()

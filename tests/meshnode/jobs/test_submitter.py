@@ -1,13 +1,17 @@
 """A job gets its submitter's settings and file times, and its host's downloads."""
 
+import errno
 import os
 import random
+import subprocess
+import sys
 
 import pytest
 
 from meshnode.errors import InvalidInput
-from meshnode.jobs.downloads import link_downloads, trim_downloads
+from meshnode.jobs.downloads import MAX_COPIED_BYTES, link_downloads, trim_downloads
 from meshnode.jobs.request import package
+from meshnode.jobs.workspace import SEED_VARIABLE, STARTUP
 from meshnode.shipping.imports import find_imports
 from tests.meshnode.jobs.test_jobs import lab, log_of  # noqa: F401 - fixture
 from tests.meshnode.shipping.wheels import write_files
@@ -55,6 +59,7 @@ def test_imports_are_found_among_any_bytes(tmp_path, name):
 
 
 def test_jobs_share_downloads_within_a_bound_but_no_logins(tmp_path, monkeypatch):
+    monkeypatch.setattr("meshnode.jobs.downloads.MAX_COPIED_BYTES", 50)
     owned = {"hub/models--a--b/blobs/weights": "x" * 99, "token": "private", "nltk/corpora/stopwords/english": "the"}
     monkeypatch.setenv("HF_HOME", str(owner := write_files(tmp_path / "owner", owned)))
     monkeypatch.setenv("NLTK_DATA", str(owner / "nltk"))
@@ -69,6 +74,7 @@ def test_jobs_share_downloads_within_a_bound_but_no_logins(tmp_path, monkeypatch
 
 
 def test_a_job_reads_the_users_shared_blobs_and_never_changes_that_cache(tmp_path, monkeypatch):
+    monkeypatch.setattr("meshnode.jobs.downloads.MAX_COPIED_BYTES", 0)
     files = {"blobs/ab/abcd": "weights", "models--a--b/refs/main": "1", "models--a--b/blobs/f.incomplete": "half"}
     monkeypatch.setenv("HF_HUB_CACHE", str(owned := write_files(tmp_path / "owned", files)))
     (owned / "models--a--b/blobs/e").symlink_to("../../blobs/ab/abcd")
@@ -86,6 +92,50 @@ def test_a_job_reads_the_users_shared_blobs_and_never_changes_that_cache(tmp_pat
     trim_downloads(tmp_path / "shared", 50)
     assert not (hub / "blobs/cd/cdef").exists()
     assert {path: path.is_file() and path.read_text() for path in owned.rglob("*")} == before
+
+
+@pytest.fixture
+def users_model(tmp_path, monkeypatch):
+    """A model with a small and a large file, in the cache of the host's user."""
+    files = {"blobs/config": "{}", "blobs/weights": "w" * (MAX_COPIED_BYTES + 1), "refs/main": "1"}
+    model = write_files(tmp_path / "owned/models--a--b", files)
+    (model / "snapshots/1").mkdir(parents=True)
+    for name in ("config", "weights"):
+        (model / "snapshots/1" / name).symlink_to(f"../../blobs/{name}")
+        os.utime(model / "blobs" / name, (1, 1))
+    os.utime(model / "refs/main", (1, 1))
+    monkeypatch.setenv("HF_HUB_CACHE", str(model.parent))
+    return model
+
+
+def test_a_jobs_edit_or_newer_revision_reaches_neither_the_user_nor_the_next_job(tmp_path, users_model):
+    link_downloads(tmp_path / "shared", tmp_path / "first", lambda _: False)
+    mirror = write_files(tmp_path / "shared/hub/models--a--b", {"snapshots/1/config": "[]", "refs/main": "2"})
+    link_downloads(tmp_path / "shared", tmp_path / "second", lambda _: False)
+    for model in (users_model, mirror):
+        assert [(model / name).read_text() for name in ("snapshots/1/config", "refs/main")] == ["{}", "1"]
+    assert (mirror / "snapshots/1/weights").samefile(users_model / "blobs/weights")
+
+
+@pytest.mark.slow
+def test_a_job_deletes_no_file_of_the_users_through_a_symbolic_link(tmp_path, users_model, monkeypatch):
+    pytest.importorskip("huggingface_hub")
+
+    def cross_device(*_):
+        raise OSError(errno.EXDEV, "")
+
+    monkeypatch.setattr("pathlib.Path.hardlink_to", cross_device)
+    link_downloads(tmp_path / "shared", tmp_path / "job", lambda _: False)
+    script = """
+import huggingface_hub, pathlib
+snapshot = pathlib.Path("shared/hub/models--a--b/snapshots/1").resolve()
+blobs = frozenset(file.resolve() for file in snapshot.iterdir())  # as version 0.36 finds them
+huggingface_hub.DeleteCacheStrategy(0, blobs, frozenset(), frozenset(), frozenset([snapshot])).execute()
+"""
+    variables = {"PYTHONPATH": str(STARTUP), SEED_VARIABLE: "1"}
+    subprocess.run([sys.executable, "-c", script], cwd=tmp_path, env=variables, check=True)
+    assert os.listdir(tmp_path / "shared/hub/models--a--b/blobs") == ["weights"]
+    assert sorted(os.listdir(users_model / "blobs")) == ["config", "weights"]
 
 
 async def test_files_keep_their_times_and_a_database_loses_an_earlier_journal(lab):  # noqa: F811
