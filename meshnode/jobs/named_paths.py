@@ -46,14 +46,18 @@ class NamedPaths:
     """
 
     def __init__(self, words: Iterable[str], root: Path, start: Path, outputs: Iterable[Path]) -> None:
-        self._root = root
+        self._root, self._start = root, start
         self.inside: dict[str, str] = {}  # by path relative to `root`: the word
         self._outside: dict[str, Path] = {}
         self._absolute: list[str] = []
+        self._ambiguous: list[str] = []  # these name one thing here, and another in the job
         written = {os.path.abspath(one) for one in outputs}
         for word in words:
-            if not os.path.lexists(start / word) and os.path.exists(word) and ("/" in word or os.path.isfile(word)):
-                self._outside[word] = Path(word).resolve()  # it is meant from another folder than the job's
+            if os.path.exists(word) and ("/" in word or os.path.isfile(word)):
+                if not os.path.lexists(start / word):
+                    self._outside[word] = Path(word).resolve()  # it is meant from another folder than the job's
+                elif os.path.realpath(start / word) != os.path.realpath(word):
+                    self._ambiguous.append(word)
             for path in _matches(word, start):
                 if os.path.isabs(word):
                     self._absolute += [] if _OF_SYSTEM.match(word) else [word]
@@ -69,9 +73,8 @@ class NamedPaths:
         accepted, warnings = listed_exclusions(self._root), []
         for word, outside in self._outside.items():
             if os.path.normpath(word) not in accepted and _has_files(outside):
-                common = shlex.quote(os.path.commonpath([self._root, outside.parent]))
                 raise InvalidInput(
-                    f"{source} names {word}, which the job would not find; send it with --folder {common}, "
+                    f"{source} names {word}, which the job would not find; {self._remedy(outside)}, "
                     f"or if it is only written, add {word} to {IGNORE_FILE}; {IN_PLACE}"
                 )
         for path, word in self.inside.items():
@@ -90,12 +93,23 @@ class NamedPaths:
                     f"{source} names {word}, but {abbreviated(missing, 3)} {'are' if missing[1:] else 'is'} not sent; "
                     f"if the job reads that, add !{missing[0]} to {IGNORE_FILE}"
                 )
+        warnings += (
+            f"{source} names {word}, but the job gets {self._start / word}; "
+            f"if you mean the one here, {self._remedy(Path(word).resolve())}"
+            for word in self._ambiguous[:3]
+        )
         if self._absolute:
             warnings.append(
                 f"an absolute path is not sent, so the job's host must have {abbreviated(self._absolute, 3)}; "
                 f"a relative path within the folder is sent, and {IN_PLACE}"
             )
         return warnings
+
+    def _remedy(self, path: Path) -> str:
+        """Return how to give the job a path that is meant from the current folder."""
+        if path.is_relative_to(self._root):
+            return f"write {os.path.relpath(path, self._start)}, because the job starts in {self._start}"
+        return f"send it with --folder {shlex.quote(os.path.commonpath([self._root, path.parent]))}"
 
 
 def withheld_reason(path: str) -> str:

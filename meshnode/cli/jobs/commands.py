@@ -227,7 +227,7 @@ def _report(packed: Package, *, shows_log: bool) -> None:
 
     request = packed.request
     print_status(describe_shipment(request.project.files, packed.excluded))
-    if packed.folder in Path.cwd().parents:
+    if packed.folder != Path.cwd():
         print_status(f"the job starts in {packed.folder / request.workdir}")
     if withheld := [name for name in request.project.withheld if name not in request.secrets | request.env]:
         print_status(

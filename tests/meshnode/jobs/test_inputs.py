@@ -88,6 +88,16 @@ def test_a_job_starts_in_the_folder_from_which_its_paths_are_meant(project, monk
     assert request.keep == [os.path.join(workdir, "state")]
 
 
+def test_a_path_that_is_meant_from_the_current_folder_is_never_silently_another_file(project):
+    write_files(project, {"settings.txt": "here", "src/settings.txt": "there"})
+    warnings = package(["src/run.py", "settings.txt"], project / "src", {}).warnings
+    assert warnings[0].endswith(
+        f"gets {project}/src/settings.txt; if you mean the one here, send it with --folder {project}"
+    )
+    with pytest.raises(InvalidInput, match=f"write settings.txt, because the job starts in {project}/src,"):
+        package(["src/run.py", "src/settings.txt"], project / "src", {})
+
+
 async def test_a_job_runs_in_its_subfolder_and_never_on_an_older_host(lab, monkeypatch):  # noqa: F811
     files = {"notes.txt": "found", "src/run.py": "open('copy', 'w').write(open('../notes.txt').read())"}
     monkeypatch.chdir(write_files(lab.folder / "project", files) / "src")
