@@ -112,13 +112,14 @@ def status_of(
     elif stored is not None and stored.done >= record.done and (record.done or not record.retry_failed):
         known = stored
     details, is_active = known.details or {}, record.status in ACTIVE
+    lacks_slot = live is not None and (live.is_queued or (spec.kind == JOB and live.details is None))
     return RunStatus(
         run=record.run_id,
         name=spec.name,
         kind=spec.kind,
         program=spec.program,
         metric=spec.metric,
-        status="queued" if record.status == "running" and known is live and details.get("queued") else record.status,
+        status="queued" if record.status == "running" and lacks_slot else record.status,
         reason=_reason(mesh, record, polled),
         owner=node_name(mesh, record.owner),
         epoch=record.epoch,
