@@ -39,6 +39,7 @@ def test_another_host_names_the_nodes_host_and_changes_nothing(machines):
     lines = on_host("other", server, "; ".join(f"meshnode {one} && echo succeeded" for one in commands)).splitlines()
     assert len(lines) == len(commands)
     assert all(f"is running on {os.uname().nodename} (process {pid})" in line for line in lines), lines
+    assert f"(process {pid})" in on_host("other", server, "COLUMNS=1000 meshnode doctor")
     assert server.json("up")["pid"] == pid
 
 

@@ -25,7 +25,7 @@ from meshnode.cli.doctor.routes import check_absent, check_routes
 from meshnode.cli.monitoring.status import details
 from meshnode.core.addresses import join_address, split_address
 from meshnode.core.host.join_settings import settings_for_saved_mesh, settings_for_seeds
-from meshnode.core.host.node_registry import find, running, runtime_dir
+from meshnode.core.host.node_registry import find, running, running_elsewhere, runtime_dir
 from meshnode.core.host.setup_advice import free_base_port, start_with
 from meshnode.core.host.user_directories import state_dir
 from meshnode.errors import ConfigError, MeshError
@@ -168,7 +168,7 @@ def _check_without_node(key_file: Path | None) -> Iterator[DoctorCheck]:
     if (saved := settings_for_saved_mesh()) is None:
         yield DoctorCheck("local node", True, "none is running here")
         return
-    yield DoctorCheck("local node", True, "it is stopped; `meshnode up` starts it")
+    yield DoctorCheck("local node", True, running_elsewhere() or "it is stopped; `meshnode up` starts it")
     probes = _map_concurrently(lambda seed: list(_check_address(seed, key_file or saved["key_file"])), saved["seeds"])
     passed = [checks for checks in probes if all(check.ok for check in checks)]
     yield from chain.from_iterable(passed or probes)
