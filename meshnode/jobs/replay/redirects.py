@@ -102,6 +102,7 @@ class Redirects:
         self._models = models
         self._key = key
         self._self_hosted: set[str] = set()
+        self._offered = {offer.model for _, offer in models.offers()}
 
     def self_hosted(self) -> set[str]:
         """Return the names of the mesh's self-hosted models, including those whose hosts have since gone down."""
@@ -159,8 +160,9 @@ class Redirects:
         }
 
     def _is_offered(self, model: str) -> bool:
-        offered, vendor = {offer.model for _, offer in self._models.offers()}, vendor_of(model)
-        return model in offered or (vendor is not None and vendor.wildcard in offered)
+        """Return whether the mesh has had a model during this attempt. An outage must not change who pays."""
+        self._offered |= {offer.model for _, offer in self._models.offers()}
+        return model in self._offered or ((vendor := vendor_of(model)) is not None and vendor.wildcard in self._offered)
 
     def _local_model(self, target: Target, model: str) -> str | None:
         if target.is_vacant:

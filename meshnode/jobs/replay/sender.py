@@ -10,7 +10,7 @@ from urllib.parse import urlsplit
 
 from meshnode.core.backoff import backoff_delay
 from meshnode.core.config.vendors import vendor_of
-from meshnode.errors import BudgetUsedUp, InvalidInput, MeshError, UnknownMethod
+from meshnode.errors import BudgetUsedUp, InvalidInput, MeshError, NoLeader, UnknownMethod
 from meshnode.gateway.error_formats import Refused
 from meshnode.jobs.economy.mode import Economy
 from meshnode.jobs.replay.flights import Flight
@@ -136,6 +136,8 @@ class Sender:
             and error.run_id != call.origin.run
         ):
             remedy = Remedy.DELIVER  # the script has set that budget, and handles it
+        elif isinstance(outcome, NoLeader):
+            remedy = Remedy.WAIT  # the request was not sent, so its own server is not at fault
         elif isinstance(call, NamedCall):
             verdict, is_local = verdict_of(outcome), is_loopback(urlsplit(call.url).hostname or "")
             # The script may have a wrong URL, or be waiting for a server that it has started.
