@@ -56,7 +56,7 @@ def resume_hint(run: Run) -> str | None:
     if run.kind == "dspy":
         return f"run the same code again, with session(run={run.run_id!r})"
     if run.kind == "job":
-        return f"submit it again, with --reuse {run.run_id}"
+        return f"start it again, with --reuse {run.run_id}"
     return f"run the same command again, with --resume {run.run_id}"
 
 

@@ -11,10 +11,13 @@ import subprocess
 import sys
 import threading
 import time
+from contextlib import ExitStack
 from pathlib import Path
 
 import psutil
 import pytest
+
+from tests.support.ports import free_base
 
 KEY = "my-own-key-7f3a9c1b"
 ASK = """
@@ -144,7 +147,7 @@ for text in ("reject", "reject as busy"):
     for variables, number in (({}, 1), ({"OPENAI_API_KEY": KEY}, 4)):
         done = user.run("meshnode exec --budget-usd 1 -- python script.py", variables)
         assert (done.returncode, done.stdout) == (0, f"answer {number}\n401\n429\n")
-        assert "2 model requests failed" in done.stderr
+        assert "2 of 3 model requests failed" in done.stderr
     assert set(user.vendor.keys) == {f"Bearer {KEY}"}
     assert KEY.encode() not in user.stored()
 
@@ -171,7 +174,8 @@ def test_a_vendors_url_is_assumed_only_for_its_own_exported_key(user):
     assert user.run(line, {"OPENAI_API_KEY": KEY}).stdout == "unset\n"
     user.script(f"ask('one', key={KEY!r})")
     done = user.run("meshnode exec -- python -I script.py", {"OPENAI_API_KEY": "sk-proj-made-up"})
-    assert "another key than the exported one, so it was not sent" in done.stderr
+    assert "not sent, because its key does not look like one for https://api.openai.com/v1" in done.stderr
+    assert "model key" not in done.stderr
 
 
 @pytest.mark.slow
@@ -195,12 +199,49 @@ ask("five", os.environ["OPENAI_BASE_URL"])
         assert "no model request was seen" in user.run("meshnode exec --budget-usd 1 --reuse first -- true", {}).stderr
         sdk = "import openai; openai.OpenAI().chat.completions.create(model='gpt-4o', messages=[])"
         assert "1 new response" in user.run(f'meshnode exec -- python -c "{sdk}"', {}).stderr
+        own_key = sdk.replace("OpenAI()", f"OpenAI(api_key={KEY!r})")
+        assert "1 new response" in user.run(f'meshnode exec -- python -c "{own_key}"', {}).stderr
+        unhooked = """meshnode exec -- sh -c 'echo "${OPENAI_API_KEY:-no key} ${OPENAI_BASE_URL:-no URL}"'"""
+        assert user.run(unhooked, {}).stdout == "no key no URL\n"  # either would hide one in its own settings
+        user.script("ask('six')")
+        for variables in (
+            {"OPENAI_API_KEY": "any text", "OPENAI_BASE_URL": "https://api.openai.com/v1"},
+            {"OPENAI_API_KEY": "sk-proj-made-up"},
+        ):
+            assert "1 new response" in user.run("meshnode exec -- python -I script.py", variables).stderr
+        user.script("ask('seven', key='sk-proj-of-its-settings')")
+        assert "1 new response" in user.run("meshnode exec -- python -I script.py", variables).stderr
         user.script(first)
         alone = user.run("meshnode exec --no-mesh --reuse first -- python script.py", {"OPENAI_API_KEY": KEY})
         assert (alone.stdout, "3 of 3 replayed" in alone.stderr) == (done.stdout, True)
     finally:
         node.terminate()
         node.communicate()
+
+
+@pytest.mark.slow
+def test_requests_wait_for_a_restart_of_the_meshs_node_and_keep_their_keys(user):
+    user.script(f"""
+from concurrent.futures import ThreadPoolExecutor
+print(ask("one"), flush=True)
+input()
+with ThreadPoolExecutor() as pool:
+    print(*pool.map(ask, ["two", "three"], [None, {user.base!r}], [None, {KEY!r}]))
+""")
+    with ExitStack() as cleanup:
+        cleanup.callback(user.run, "meshnode down", {})
+        line = f"meshnode up --port {free_base()} --provider openai"
+        assert user.run(line, user.exported | {"OPENAI_API_KEY": "of-the-mesh"}).returncode == 0
+        line = "meshnode exec --budget-usd 1 -- python script.py"
+        process = cleanup.enter_context(user.start(line, {"OPENAI_API_KEY": "any text"}))
+        cleanup.callback(process.kill)
+        assert process.stdout.readline().startswith("answer")
+        assert user.run("meshnode down", {}).returncode == 0
+        print(file=process.stdin, flush=True)
+        assert any(line.startswith("meshnode: waiting") for line in process.stderr)
+        assert user.run("meshnode up", {}).returncode == 0
+        assert "3 new responses" in process.communicate(timeout=120)[1]
+        assert (process.returncode, user.vendor.keys.count(f"Bearer {KEY}")) == (0, 1)
 
 
 @pytest.mark.slow

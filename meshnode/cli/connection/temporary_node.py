@@ -17,7 +17,7 @@ from meshnode.core.config.node import Config
 from meshnode.core.host.directory_lock import refuse_if_in_use
 from meshnode.core.host.join_settings import settings_for_seeds
 from meshnode.core.host.node_registry import LocalNode
-from meshnode.core.logs import configure_logs
+from meshnode.core.logs import LogFormat, configure_logs
 from meshnode.core.runtime.event_loop import run
 from meshnode.errors import ConfigError, DirectoryInUse
 from meshnode.node import Node
@@ -71,14 +71,14 @@ def _is_usable(data_dir: Path) -> bool:
     return os.access(next(filter(os.path.exists, (data_dir, *data_dir.absolute().parents))), os.W_OK)
 
 
-def run_on_temporary_node(config: Config, work: Callable[[Node], Awaitable[T]]) -> T:
+def run_on_temporary_node(config: Config, work: Callable[[Node], Awaitable[T]], *, log_format: LogFormat = "auto") -> T:
     """Start a node, run `work` on its event loop in this thread, and stop it."""
 
     async def main() -> T:
         async with _started(config) as node:
             return await work(node)
 
-    configure_logs(config.log_level)
+    configure_logs(config.log_level, form=log_format)
     return run(main())
 
 

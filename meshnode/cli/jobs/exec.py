@@ -27,7 +27,8 @@ if TYPE_CHECKING:
 _REPEATED_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGPIPE)  # the others may dump core
 _UNSEEN = (
     "no model request was seen, so any that the command sent had no budget and was not recorded; a program that is "
-    "not Python is seen only if it takes its server from an exported variable, such as OPENAI_BASE_URL"
+    "not Python is seen only if it takes its server from an exported variable, so try "
+    "`export OPENAI_BASE_URL=https://api.openai.com/v1`, or the variable and URL of its own server"
 )
 
 
@@ -71,7 +72,7 @@ def exec_command(words: tuple[str, ...], node: MeshConnection, **options: Any) -
 
     config = node.optional_mesh_config(use_local_nodes=True)
     try:
-        result, spent, error, needed_usd = run_on_temporary_node(config, execute)
+        result, spent, error, needed_usd = run_on_temporary_node(config, execute, log_format="text")
     except (JoinError, NoLeader, Unreachable) as problem:
         if command.has_started or not config.seeds:
             raise
@@ -116,7 +117,8 @@ def _report(result: JobResult, spent: Spent | None, budget_usd: float | None) ->
     ):
         _say(f"warning: {_UNSEEN}")
     if totals.failed and totals.succeeded:
-        _say(f"warning: {totals.failed:,} model requests failed; the first: {totals.first_error}")
+        sent = totals.failed + totals.succeeded
+        _say(f"warning: {totals.failed:,} of {sent:,} model requests failed; the first: {totals.first_error}")
     replayed = f", {replay.replayed:,} of {replay.recorded:,} replayed" if replay.recorded else ""
     masked = f" ({replay.masked:,} with another time or id)" if replay.masked else ""
     cost = dollars(spent.usd if spent else 0.0)

@@ -105,6 +105,8 @@ class _JobApp(ModelGateway):
     async def _route(
         self, scope: Scope, headers: Mapping[bytes, bytes], receive: Receive, writer: ResponseWriter
     ) -> None:
+        if (error := _client.get().route.error) is not None:
+            raise error
         if url := _client.get().route.url:
             await self._via_own_base(url, scope, receive, writer)
             return

@@ -11,6 +11,7 @@ from typing import NamedTuple
 from starlette.types import Scope
 
 from meshnode.core.config.vendors import VENDORS
+from meshnode.errors import InvalidInput
 from meshnode.gateway.app import PREFIX
 from meshnode.jobs.attempt import UserShell
 from meshnode.jobs.replay.shell_variables import OWN_BASE, ShellVariables
@@ -26,12 +27,14 @@ class Route(NamedTuple):
 
     prefix: of its model's name in the mesh. gemini: the fields that the "gemini" format adds to the body.
     is_redirect: the request names its URL in a header; see `redirects`. url: the one at the user's own base URL.
+    error: why the request has no destination.
     """
 
     prefix: str = ""
     gemini: Mapping[str, str | bool] | None = None
     is_redirect: bool = False
     url: str = ""
+    error: InvalidInput | None = None
 
 
 @dataclass(frozen=True)
@@ -91,7 +94,10 @@ class VendorRoutes:
         if path == ROUTE:
             return Route(is_redirect=True)
         if self._shell is not None and path.startswith(f"{OWN_BASE}/"):
-            return Route(url=self._shell.url_of(path, scope))
+            try:
+                return Route(url=self._shell.url_of(path, scope))
+            except InvalidInput as error:
+                return Route(error=error)
         headers = [header for header in scope["headers"] if header[0] not in (b"authorization", b"x-api-key")]
         scope["headers"], route = [*headers, (b"x-api-key", self._key)], Route()
         name, _, rest = path.partition("/")

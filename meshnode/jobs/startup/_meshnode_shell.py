@@ -13,9 +13,9 @@ import sys
 from collections.abc import Mapping
 from typing import Any
 
-#: As JSON, by name: the gateway's value, the user's or null, and whether the former is a placeholder for the mesh.
-#: It is set only under `meshnode exec`.
+#: As JSON, by name: the gateway's value, and the user's or null. It is set only under `meshnode exec`.
 REPLACED_VARIABLE = "_MESHNODE_JOB_REPLACED"
+PLACEHOLDERS_VARIABLE = "_MESHNODE_JOB_PLACEHOLDERS"  # as JSON, by name
 _SDKS = ("openai", "anthropic", "google", "litellm", "dspy", "langchain", "pydantic_ai", "llama_index", "inspect_ai")
 _ACCESSORS = ("os", "collections.abc", "_collections_abc")  # the modules of `getenv`, `get` and `in`
 
@@ -26,13 +26,11 @@ def _replaced() -> Any:
 
 def install() -> None:
     """Restore the variables that still have the gateway's values."""
-    placeholders = {}
-    for name, (ours, own, is_placeholder) in _replaced():
+    for name, (ours, own) in _replaced():
         if os.environ.get(name) == ours:
             del os.environ[name]
             os.environ.update({} if own is None else {name: own})
-            placeholders.update({name: ours} if is_placeholder else {})
-    if placeholders:
+    if placeholders := json.loads(os.environ.get(PLACEHOLDERS_VARIABLE, "{}")):
         _fall_back_on(placeholders)
 
 
@@ -62,4 +60,4 @@ def _is_last_resort(frame: Any) -> bool:
 
 def for_child(environment: Mapping[str, Any]) -> dict[str, str]:
     """Return the gateway's values again, for the variables that the script has not changed."""
-    return {name: ours for name, (ours, own, _) in _replaced() if environment.get(name) == own}
+    return {name: ours for name, (ours, own) in _replaced() if environment.get(name) == own}
