@@ -223,10 +223,12 @@ ask("five", os.environ["OPENAI_BASE_URL"])
 def test_requests_wait_for_a_restart_of_the_meshs_node_and_keep_their_keys(user):
     user.script(f"""
 from concurrent.futures import ThreadPoolExecutor
-print(ask("one"), flush=True)
+print("started", flush=True)
 input()
 with ThreadPoolExecutor() as pool:
-    print(*pool.map(ask, ["two", "three"], [None, {user.base!r}], [None, {KEY!r}]))
+    own = pool.submit(ask, "to its own server", {user.base!r}, {KEY!r})
+    input()
+    print(ask("to the mesh"), own.result())
 """)
     with ExitStack() as cleanup:
         cleanup.callback(user.run, "meshnode down", {})
@@ -235,12 +237,13 @@ with ThreadPoolExecutor() as pool:
         line = "meshnode exec --budget-usd 1 -- python script.py"
         process = cleanup.enter_context(user.start(line, {"OPENAI_API_KEY": "any text"}))
         cleanup.callback(process.kill)
-        assert process.stdout.readline().startswith("answer")
+        assert process.stdout.readline() == "started\n"
         assert user.run("meshnode down", {}).returncode == 0
         print(file=process.stdin, flush=True)
         assert any(line.startswith("meshnode: waiting") for line in process.stderr)
+        print(file=process.stdin, flush=True)
         assert user.run("meshnode up", {}).returncode == 0
-        assert "3 new responses" in process.communicate(timeout=120)[1]
+        assert "2 new responses" in process.communicate(timeout=120)[1]
         assert (process.returncode, user.vendor.keys.count(f"Bearer {KEY}")) == (0, 1)
 
 

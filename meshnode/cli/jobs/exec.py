@@ -27,8 +27,8 @@ if TYPE_CHECKING:
 _REPEATED_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGPIPE)  # the others may dump core
 _UNSEEN = (
     "no model request was seen, so any that the command sent had no budget and was not recorded; a program that is "
-    "not Python is seen only if it takes its server from an exported variable, so try "
-    "`export OPENAI_BASE_URL=https://api.openai.com/v1`, or the variable and URL of its own server"
+    "not Python is seen only if it takes its server from an exported variable, so export the URL that it uses, "
+    "as in OPENAI_BASE_URL=https://api.openai.com/v1"
 )
 
 
