@@ -105,6 +105,7 @@ def users_model(tmp_path, monkeypatch):
         os.utime(model / "blobs" / name, (1, 1))
     os.utime(model / "refs/main", (1, 1))
     monkeypatch.setenv("HF_HUB_CACHE", str(model.parent))
+    monkeypatch.setenv("HF_HOME", str(tmp_path / "unused"))  # or the tester's own models would be mirrored too
     return model
 
 
