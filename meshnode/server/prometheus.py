@@ -67,7 +67,8 @@ class _NodeCollector(Collector):
         yield from _consensus(status)
         yield from _channels(status.get("channels") or {})
         yield from _evaluations(status.get("evaluated") or {})
-        yield from _detached_runs(self._node, health.get("copies") or {})
+        copies = health.get("copies") or self._node.detached.redundancy.health()  # a client's health omits them
+        yield from _detached_runs(self._node, copies)
         yield from _jobs(self.jobs) if self.jobs else ()
         yield from _errors(status.get("errors") or {})
         yield from _spans(self._node.spans)
