@@ -40,9 +40,7 @@ class ShellVariables:
         in_mesh = {WILDCARDS.get(name) or vendor_of(name) or VENDORS["openai"] for name in offered}
         self._notify, self._noted = shell.notify, set[str]()
         self._bases: dict[str, str] = {}
-        self._key_formats: dict[
-            str, str
-        ] = {}  # for each variable whose URL is only assumed, the keys that may go there
+        self._key_formats: dict[str, str] = {}  # by variable: the keys that may go to its assumed URL
         for vendor in VENDORS.values():
             exported = next(filter(None, map(own.get, vendor.key_variables)), "")
             bases = {name: own[name].strip() for name in vendor.base_variables if own.get(name)}

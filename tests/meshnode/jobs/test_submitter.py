@@ -120,8 +120,6 @@ def test_a_jobs_edit_or_newer_revision_reaches_neither_the_user_nor_the_next_job
 
 @pytest.mark.slow
 def test_a_job_deletes_no_file_of_the_users_through_a_symbolic_link(tmp_path, users_model, monkeypatch):
-    pytest.importorskip("huggingface_hub")
-
     def cross_device(*_):
         raise OSError(errno.EXDEV, "")
 
