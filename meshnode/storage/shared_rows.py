@@ -5,7 +5,8 @@
     C       99    A
     C       149   B
 
-Deleting a run moves its shared rows to a run that uses them. `sql_copies` creates the table.
+Deleting a run moves its shared rows to a run that uses them. On a database server, locks on the lines keep that from
+happening while another transaction reads or shares those rows. `sql_copies` creates the table.
 """
 
 from __future__ import annotations
@@ -44,9 +45,8 @@ def spans_of(connection: Connection, run_id: str) -> list[Span]:
     """Return the spans of a run in order. The last one has its own rows."""
     spans, after = [], -1
     if sa.inspect(connection).has_table(TABLE.name):
-        for last, holder in connection.execute(
-            sa.select(TABLE.c.last, TABLE.c.holder).filter_by(run_id=run_id).order_by(TABLE.c.last)
-        ):
+        lines = sa.select(TABLE.c.last, TABLE.c.holder).filter_by(run_id=run_id).order_by(TABLE.c.last)
+        for last, holder in connection.execute(lines.with_for_update(read=True)):
             spans.append(Span(holder, after, last, is_shared=True))
             after = last
     return [*spans, Span(run_id, after, MAX_INDEX, is_shared=False)]
@@ -72,14 +72,15 @@ def hand_over(connection: Connection, rows: sa.Table, run_id: str) -> str | None
     if not sa.inspect(connection).has_table(TABLE.name):
         return None
     connection.execute(TABLE.delete().filter_by(run_id=run_id))
-    users = sa.select(TABLE.c.run_id, TABLE.c.last).filter_by(holder=run_id).order_by(TABLE.c.last.desc())
-    if (found := connection.execute(users.limit(1)).first()) is not None:
-        heir, last = found
-        connection.execute(
-            rows.delete().where(rows.c.run_id == heir, rows.c.index <= last)
-        )  # copies that it never read
-        connection.execute(
-            rows.update().where(Span(run_id, -1, last, is_shared=True).condition(rows)).values(run_id=heir)
-        )
-        connection.execute(TABLE.update().filter_by(holder=run_id).values(holder=heir))
-    return None if found is None else str(found.run_id)
+    users = sa.select(TABLE.c.run_id).filter_by(holder=run_id).order_by(TABLE.c.last.desc(), TABLE.c.run_id)
+    heir: str | None = connection.scalars(users.with_for_update()).first()
+    if heir is None:
+        return None
+    # Only these spans move, because the heir may already hold earlier ones, from another deleted run.
+    for span in spans_of(connection, heir):
+        if span.holder == run_id:
+            unread_copies = span._replace(holder=heir, is_shared=False)  # as a restore writes them
+            connection.execute(rows.delete().where(unread_copies.condition(rows)))
+            connection.execute(rows.update().where(span.condition(rows)).values(run_id=heir))
+    connection.execute(TABLE.update().filter_by(holder=run_id).values(holder=heir))
+    return heir
