@@ -88,7 +88,7 @@ class ScoreHistory(msgspec.Struct):
         """Return the script's own score, or None, and its source: `--score`, a held-out test or its last evaluation.
 
         The last evaluation may be that of a discarded candidate if an optimizer made it, or if the script has seen
-        a better one since its optimizer ended.
+        a better one since its optimizer ended. It is a baseline if it returns to the first program, without demos.
         """
         if self.score_from:
             return self.score, "" if self.score is None else self.score_from
@@ -99,7 +99,9 @@ class ScoreHistory(msgspec.Struct):
             return None, ""
         last = own[0]
         is_beaten = any(one.examples == last.examples and one.score > last.score for one in own)
-        if is_beaten or (last.is_candidate is None and any(one.examples > last.examples for one in own)):
+        baseline = self.evaluations[0].prompt, 0
+        is_baseline = (last.prompt, last.demos) == baseline and any((one.prompt, one.demos) != baseline for one in own)
+        if is_beaten or is_baseline or (last.is_candidate is None and any(one.examples > last.examples for one in own)):
             return None, ""
         return last.score, f"last evaluation (n={last.examples})"
 

@@ -34,6 +34,20 @@ def test_a_discarded_candidate_is_never_the_score(evaluations, score):
     assert recorder.history.final_score()[0] == recorder.history.job_summary().get("score") == score
 
 
+@pytest.mark.parametrize("tuned", [{"demos": 4}, {"instructions": {"p": "tuned"}}])
+def test_a_baseline_that_is_evaluated_last_is_not_the_score_even_if_it_is_better(tuned):
+    def score_after(*programs):
+        reports = [{"score": 50, "is_candidate": True}, *programs]
+        common = {"examples": 9, "instructions": {"p": "first"}, "is_candidate": False}
+        recorder = ScoreRecorder(None)
+        recorder.add([json.dumps({**common, **one, "at": at}).encode() for at, one in enumerate(reports)], str)
+        return recorder.history.final_score()[0]
+
+    assert score_after({"score": 60, **tuned}, {"score": 70}) is None
+    assert score_after({"score": 60}, {"score": 70, **tuned}) == 70
+    assert score_after({"score": 70}, {"score": 70}) == 70  # the optimizer changed nothing
+
+
 def test_an_optimizers_evaluations_are_marked_also_in_its_threads():
     from dspy.teleprompt import Teleprompter
 
