@@ -98,6 +98,8 @@ class NamedPaths:
             f"if you mean the one here, {self._remedy(Path(word).resolve())}"
             for word in self._ambiguous[:3]
         )
+        if others := self._ambiguous[3:]:
+            warnings.append(f"the job also gets its own {abbreviated(others, 20)} from {self._start}")
         if self._absolute:
             warnings.append(
                 f"an absolute path is not sent, so the job's host must have {abbreviated(self._absolute, 3)}; "

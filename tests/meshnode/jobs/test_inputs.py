@@ -96,6 +96,11 @@ def test_a_path_that_is_meant_from_the_current_folder_is_never_silently_another_
     )
     with pytest.raises(InvalidInput, match=f"write settings.txt, because the job starts in {project}/src,"):
         package(["src/run.py", "src/settings.txt"], project / "src", {})
+    write_files(project, {f"{folder}{name}": folder for folder in ("", "src/") for name in "abcde"})
+    assert (
+        f"the job also gets its own d, e from {project}/src"
+        in package(["src/run.py", *"abcde"], project / "src", {}).warnings
+    )
 
 
 async def test_a_job_runs_in_its_subfolder_and_never_on_an_older_host(lab, monkeypatch):  # noqa: F811
