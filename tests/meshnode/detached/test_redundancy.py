@@ -12,6 +12,7 @@ from consensus.machines import runs
 from meshnode.detached.messages import PatchCopy
 from meshnode.errors import Unreachable
 from meshnode.node import listeners
+from meshnode.server.prometheus import exporter
 from tests.meshnode.detached.test_runs import EXAMPLES
 from tests.meshnode.detached.test_runs import lab as lab
 from tests.support.waiting import until
@@ -69,6 +70,9 @@ async def test_a_forced_leave_is_reported_by_those_that_stay(lab, monkeypatch):
     await a.leave(force=True)
     await until(lambda: b.health()["copies"]["unreachable"] == 1)
     assert b.health()["copies"]["status"] == "degraded"
+    laptop = await lab.start("laptop", role="client")
+    exports = exporter(b), exporter(laptop)
+    await until(lambda: all(b"\nmeshnode_detached_runs_unreachable 1.0" in export() for export in exports))
 
 
 def copies(lab, run):

@@ -204,6 +204,20 @@ async def test_a_job_waits_for_its_first_host_and_keeps_a_copy_on_the_server(lab
     assert all("server" in one.copies for one in await server.detached.list())
 
 
+@pytest.mark.slow
+async def test_a_job_that_is_claimed_but_not_yet_placed_is_queued(lab, monkeypatch):
+    is_claimed = asyncio.Event()
+
+    async def stall(*_):
+        is_claimed.set()
+        await asyncio.Event().wait()
+
+    monkeypatch.setattr("meshnode.jobs.host.recover_files", stall)
+    job = await lab.submit(await lab.start("a"))
+    await is_claimed.wait()
+    assert (await job.progress()).status == "queued"
+
+
 async def test_a_job_that_cannot_run_is_rejected_and_leaves_nothing(lab):
     node = await lab.start("plain", accepts=False)
     with pytest.raises(Unreachable, match="--accept-apps"):
