@@ -170,8 +170,10 @@ async def test_more_peers_than_allowed_are_refused(zeromq: Mesh) -> None:
 
 async def test_a_message_that_opens_a_link_is_not_counted_as_dropped(zeromq: Mesh) -> None:
     channel = (await zeromq.open("a"))["coordination"]
-    await zeromq.open("b")
+    received = []
+    await zeromq.open("b", lambda incoming: received.append(incoming) or b"")
     await until(lambda: channel.tell("b", "echo", b""))
+    await until(lambda: received)  # or `drop_peer` would discard it
     assert channel.statistics()["dropped"] == {}
     channel.drop_peer("b")
     assert (channel.tell("b", "echo", b""), channel.statistics()["dropped"]) == (False, {"untold": 1})
