@@ -31,6 +31,7 @@ class _Report(msgspec.Struct, frozen=True):
     demos: int = 0
     instructions: dict[str, str] = {}
     is_candidate: bool | None = None
+    is_baseline: bool = False
 
 
 class OptimizerReport(msgspec.Struct, frozen=True):
@@ -44,6 +45,7 @@ class ObservedEvaluation(msgspec.Struct, frozen=True):
     """One evaluation. score: as DSPy reports it, in percent. at: its end, in Unix time. prompt: a key of `prompts`.
 
     is_candidate: an optimizer made it, or ran after it. None if an earlier release stored it.
+    is_baseline: it is of another program than the one that the script's last optimizer returned.
     """
 
     score: float
@@ -52,6 +54,7 @@ class ObservedEvaluation(msgspec.Struct, frozen=True):
     demos: int
     prompt: str
     is_candidate: bool | None = None
+    is_baseline: bool = False
 
     @property
     def identity(self) -> tuple[object, ...]:
@@ -88,20 +91,18 @@ class ScoreHistory(msgspec.Struct):
         """Return the script's own score, or None, and its source: `--score`, a held-out test or its last evaluation.
 
         The last evaluation may be that of a discarded candidate if an optimizer made it, or if the script has seen
-        a better one since its optimizer ended. It is a baseline if it returns to the first program, without demos.
+        a better one since its optimizer ended.
         """
         if self.score_from:
             return self.score, "" if self.score is None else self.score_from
         if self.result is not None and self.result.held_out_score is not None:
             return self.result.held_out_score, "held-out"
         own = list(takewhile(lambda one: not one.is_candidate, reversed(self.evaluations)))
-        if not own:
+        if not own or own[0].is_baseline:
             return None, ""
         last = own[0]
         is_beaten = any(one.examples == last.examples and one.score > last.score for one in own)
-        baseline = self.evaluations[0].prompt, 0
-        is_baseline = (last.prompt, last.demos) == baseline and any((one.prompt, one.demos) != baseline for one in own)
-        if is_beaten or is_baseline or (last.is_candidate is None and any(one.examples > last.examples for one in own)):
+        if is_beaten or (last.is_candidate is None and any(one.examples > last.examples for one in own)):
             return None, ""
         return last.score, f"last evaluation (n={last.examples})"
 
@@ -147,7 +148,7 @@ class ScoreRecorder:
             prompt = _storable(report.instructions, redact)
             key = blake2b(msgspec.json.encode(prompt), digest_size=8).hexdigest()
             evaluation = ObservedEvaluation(
-                report.score, report.examples, report.at, report.demos, key, report.is_candidate
+                report.score, report.examples, report.at, report.demos, key, report.is_candidate, report.is_baseline
             )
             if self._to_repeat[evaluation.identity]:
                 self._to_repeat[evaluation.identity] -= 1

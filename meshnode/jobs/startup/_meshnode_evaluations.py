@@ -13,7 +13,7 @@ import sys
 import threading
 import time
 import traceback
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from typing import Any
 
@@ -28,6 +28,7 @@ class EvaluationObserver:
     def __init__(self, report: Callable[[bytes], object]) -> None:
         self._report = report
         self._started: dict[str, dict[str, Any]] = {}
+        self._optimized: set[object] = set()  # see `note_optimized`
 
     def attach(self, evaluate_class: Any) -> None:
         """Observe all instances of `dspy.Evaluate`."""
@@ -45,6 +46,9 @@ class EvaluationObserver:
             predictors = inputs["program"].named_predictors()  # a plain function has none
             report["instructions"] = {str(name): str(one.signature.instructions) for name, one in predictors}
             report["demos"] = sum(len(one.demos) for _, one in predictors)
+            if not report["is_candidate"] and not self._optimized <= _prompts(predictors):
+                # Only this slower search enters compiled submodules.
+                report["is_baseline"] = not self._optimized <= _prompts(inputs["program"].named_sub_modules())
 
     def on_evaluate_end(self, call_id: str, outputs: Any, exception: BaseException | None = None) -> None:
         """Report an evaluation that has completed."""
@@ -56,6 +60,19 @@ class EvaluationObserver:
                 line = _encode(report)
                 # A cut could leave half a secret, which redaction would miss.
                 self._report(line if len(line) <= MAX_REPORT_BYTES else _encode({**report, "instructions": {}}))
+
+    def note_optimized(self, program: Any) -> None:
+        """Note an optimizer's result, or None if it is unknown. A program without its prompts is then a baseline."""
+        if not self._started:  # KNNFewShot compiles again for each example
+            self._optimized = set()
+            with suppress(Exception):
+                self._optimized = _prompts(program.named_predictors())
+
+
+def _prompts(modules: Iterable[tuple[str, Any]]) -> set[object]:
+    """Describe the predictors among these modules, by what stays the same when a program is saved and loaded."""
+    predictors = (one for _, one in modules if {"signature", "demos"} <= vars(one).keys())
+    return {(str(one.signature.instructions), *one.signature.fields, len(one.demos)) for one in predictors}
 
 
 def _is_optimizing() -> bool:
@@ -82,6 +99,9 @@ def _append_to_file(line: bytes) -> None:
         os.close(file)
 
 
+_observer = EvaluationObserver(_append_to_file)
+
+
 def report_result(pairs: dict[str, str], score: float | None) -> None:
     """Report an optimizer's result to this process's job, if it has one. pairs: its lines by label."""
     with suppress(KeyError, OSError, ValueError):
@@ -91,7 +111,7 @@ def report_result(pairs: dict[str, str], score: float | None) -> None:
 def install(module: Any) -> None:
     """Report this process's evaluations to its job. module: the one that defines `Evaluate`."""
     with suppress(AttributeError, TypeError):
-        EvaluationObserver(_append_to_file).attach(module.Evaluate)
+        _observer.attach(module.Evaluate)
     with suppress(AttributeError, KeyError):
         _report_optimizers(sys.modules["dspy.primitives.base_module"].BaseModule)
 
@@ -104,7 +124,25 @@ def _report_optimizers(base: Any) -> None:
     def deepcopy(*args: Any, **kwargs: Any) -> Any:
         with suppress(Exception):
             if _is_optimizing():
+                _observer.note_optimized(None)
                 _append_to_file(OPTIMIZING + b"\n")
         return original(*args, **kwargs)
 
     base.deepcopy = deepcopy
+
+
+def observe_optimizers(module: Any) -> None:
+    """Note the results of the optimizers in a module."""
+    for one in {one for one in vars(module).values() if isinstance(one, type) and "compile" in vars(one)}:
+        one.compile = _noting_result(one.compile)  # type: ignore[attr-defined] # checked above
+
+
+def _noting_result(original: Callable[..., Any]) -> Callable[..., Any]:
+    @functools.wraps(original)
+    def noting_result(*args: Any, **kwargs: Any) -> Any:
+        program = original(*args, **kwargs)
+        with suppress(Exception):
+            _observer.note_optimized(None if _is_optimizing() else program)  # an outer optimizer may discard it
+        return program
+
+    return noting_result

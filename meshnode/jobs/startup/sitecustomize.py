@@ -33,6 +33,10 @@ if __name__ == "sitecustomize":
         importlib.import_module("_meshnode_hooks").when_imported(
             "dspy.evaluate.evaluate", lambda module: importlib.import_module("_meshnode_evaluations").install(module)
         )
+        for _name in ("dspy.teleprompt", "meshnode.integrations.dspy.teleprompters"):
+            importlib.import_module("_meshnode_hooks").when_imported(
+                _name, lambda module: importlib.import_module("_meshnode_evaluations").observe_optimizers(module)
+            )
     elif "_MESHNODE_JOB_WORKER" in os.environ:  # its tasks differ between attempts, so seeds would not help
         for _name in ("_meshnode_callers", "_meshnode_notes"):
             importlib.import_module(_name).install()

@@ -5,6 +5,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
+from meshnode import runs
 from meshnode.errors import InvalidInput
 from meshnode.jobs.request import package
 from meshnode.jobs.score_file import read_score
@@ -32,20 +33,6 @@ def test_a_discarded_candidate_is_never_the_score(evaluations, score):
     reports = (dict(zip(fields, one, strict=True), at=at) for at, one in enumerate(evaluations))
     recorder.add([json.dumps(one).encode() for one in reports], str)
     assert recorder.history.final_score()[0] == recorder.history.job_summary().get("score") == score
-
-
-@pytest.mark.parametrize("tuned", [{"demos": 4}, {"instructions": {"p": "tuned"}}])
-def test_a_baseline_that_is_evaluated_last_is_not_the_score_even_if_it_is_better(tuned):
-    def score_after(*programs):
-        reports = [{"score": 50, "is_candidate": True}, *programs]
-        common = {"examples": 9, "instructions": {"p": "first"}, "is_candidate": False}
-        recorder = ScoreRecorder(None)
-        recorder.add([json.dumps({**common, **one, "at": at}).encode() for at, one in enumerate(reports)], str)
-        return recorder.history.final_score()[0]
-
-    assert score_after({"score": 60, **tuned}, {"score": 70}) is None
-    assert score_after({"score": 60}, {"score": 70, **tuned}) == 70
-    assert score_after({"score": 70}, {"score": 70}) == 70  # the optimizer changed nothing
 
 
 def test_an_optimizers_evaluations_are_marked_also_in_its_threads():
@@ -121,3 +108,36 @@ if sys.argv[1] == "again":
     node, folder = await lab.start("host"), write_files(lab.folder / "project", {"job.py": script})
     sweep = await node.jobs.sweep(["job.py", "{n}"], each={"n": ["once", "again"]}, folder=folder)
     assert [(one.status, one.score) for one in (await sweep.wait()).members] == [("done", None), ("done", 100)]
+
+
+COMPARISON = """
+import dspy
+from dspy.utils import DummyLM
+
+class Pipeline(dspy.Module):
+    def __init__(self, step):
+        self.step = step
+    def forward(self, a):
+        return self.step(a=a)
+
+dspy.configure(lm=DummyLM({"": {"b": "2"}}))
+original, rows = dspy.Predict("a -> b"), [dspy.Example(a="1", b="2").with_inputs("a")]
+tuned = dspy.BootstrapFewShot(metric=lambda *_: 1).compile(original, trainset=rows)
+tuned.save("best.json")
+(loaded := dspy.Predict("a -> b")).load("best.json")
+for program in (original, tuned, loaded, Pipeline(tuned), dspy.Predict(dspy.Signature("a -> b", "Count."))):
+    dspy.Evaluate(devset=rows, metric=lambda *_: 1)(program)
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(300)
+async def test_a_baseline_that_is_evaluated_after_the_optimizer_is_not_the_score(lab):  # noqa: F811
+    node = await lab.start("host")
+    await (job := await lab.submit(node, COMPARISON)).wait()
+    assert (await job.progress()).score is None
+    with runs.load(job.id, runs=node.detached.store.url) as run:
+        history = run.score_history()
+    assert [one.is_baseline for one in history.evaluations] == [True, False, False, False, True]
+    history.evaluations.pop()
+    assert history.final_score()[0] == 100
