@@ -7,10 +7,10 @@ import re
 import shlex
 import sys
 import time
-from collections.abc import Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, TextIO
+from typing import TYPE_CHECKING, Any, TextIO, TypeVar
 from urllib.parse import quote
 
 import click
@@ -23,6 +23,12 @@ from meshnode.core.text.money import dollars
 from meshnode.core.text.terminal_escaping import visible
 from meshnode.errors import InvalidInput, MeshError, Unreachable
 from meshnode.jobs.receipt import economy_hint, receipt_pairs
+
+if TYPE_CHECKING:
+    from meshnode.jobs.reader import JobReader
+    from meshnode.storage.runs import Runs
+
+T = TypeVar("T")
 
 POLL_S = 0.1
 STATUS_S = 1.0
@@ -54,26 +60,51 @@ def follow_log(run: str, node: MeshConnection, *, follow: bool, stream: TextIO |
 
 def print_local_log(run: str) -> None:
     """Print the log of the newest job of this name in this machine's run store. Raises InvalidInput if it has none."""
+    from meshnode.jobs import api
+
+    async def print_log(job: JobReader) -> None:
+        async for text in api.follow_log(job):
+            write_output(text, result_stream())
+
+    _read_local_job(run, print_log)
+
+
+def save_local_job(status: Mapping[str, Any], out: Path, *, as_json: bool) -> None:
+    """Like `wait_for_job`, for an ended job without a record in the mesh, as after the restore of an older backup."""
+    import msgspec
+
+    from meshnode.jobs import api
+
+    async def save(job: JobReader) -> tuple[dict[str, Any], dict[str, Path]]:
+        return msgspec.to_builtins(await job.result()), await api.download(job, out)
+
+    missing = f"the mesh has no record of job {status['run']}; to save its files, run this on a host that stores it"
+    result, saved = _read_local_job(status["run"], save, missing)
+    outcome = {"status": status["status"], "score": status["score"], "spent_usd": None}
+    finish_job(result | outcome, saved, "", as_json=as_json)
+
+
+def _read_local_job(run: str, read: Callable[[JobReader], Awaitable[T]], missing: str = "") -> T:
+    """Apply `read` to a job in this machine's run store. Raises InvalidInput if it has none. missing: its message."""
     import asyncio
 
     from meshnode.detached.local_store import LocalStore
-    from meshnode.jobs import api
     from meshnode.jobs.parts import KIND
+    from meshnode.jobs.reader import JobReader
     from meshnode.storage.runs import matching_runs
 
-    async def print_log(store: LocalStore) -> None:
+    def find(runs: Runs) -> str | None:
+        return next((one.run_id for one in matching_runs(runs, run) if one.kind == KIND), None)
+
+    async def find_and_read(store: LocalStore) -> T:
         try:
-            if not await store.may_have_copies():
-                raise InvalidInput("this machine has stored no job")
-            found = await store.call(
-                lambda runs: next((one for one in matching_runs(runs, run) if one.kind == KIND), None)
-            )
-            async for text in api.follow_log(await api.find_in_store(store, found.run_id if found else run)):
-                write_output(text, result_stream())
+            if not await store.may_have_copies() or (run_id := await store.call(find)) is None:
+                raise InvalidInput(missing or f"this machine stores no job {run!r}")
+            return await read(JobReader.in_store(store, run_id))
         finally:
             await store.close()
 
-    asyncio.run(print_log(LocalStore()))
+    return asyncio.run(find_and_read(LocalStore()))
 
 
 def wait_for_job(

@@ -20,7 +20,7 @@ from meshnode.cli.connection.http_client import UPLOAD_S, get, get_lines, post
 from meshnode.cli.connection.mesh_connection import MeshConnection
 from meshnode.cli.connection.reconnection import RETRY_S, pause_before_retry
 from meshnode.cli.evaluate.progress import progress_bar
-from meshnode.cli.jobs.output import wait_for_job
+from meshnode.cli.jobs.output import save_local_job, wait_for_job
 from meshnode.cli.jobs.sweeps import get_sweep, print_sweep, wait_for_sweep
 from meshnode.cli.optimize import report as optimize_report
 from meshnode.cli.optimize.report import write_state
@@ -109,6 +109,10 @@ def wait(
         return
     if target.form == "attached" and out is None and junit is None:
         _wait_for_attached(target.run, node, fail_under, as_json=as_json)
+        return
+    if target.form == "attached" and out and _attached_status(target.run, node)["kind"] == "job":
+        _reject("job", {"--junit": junit, "--fail-under": fail_under})
+        save_local_job(_attached_end(target.run, node), out, as_json=as_json)
         return
     found = get(node, _detached_path(run, target))
     if found["kind"] == "job":
@@ -271,14 +275,20 @@ def _print_attached(status: dict[str, Any], *, as_json: bool) -> None:
         print_status(f"this run is not detached; `meshnode runs show {status['run']}` has its details")
 
 
-def _wait_for_attached(run_id: str, node: MeshConnection, fail_under: float | None, *, as_json: bool) -> None:
-    from meshnode.cli.evaluate.command import EXIT_FAILED, exit_by_score
-
+def _attached_end(run_id: str, node: MeshConnection) -> dict[str, Any]:
+    """Wait until an attached run has ended, and return its status."""
     while (status := _attached_status(run_id, node))["status"] == "running":
         try:
             get(node, f"/data/runs/{run_id}/end")
         except MeshError:  # an earlier release, or a problem that the next request reports
             time.sleep(RETRY_S)
+    return status
+
+
+def _wait_for_attached(run_id: str, node: MeshConnection, fail_under: float | None, *, as_json: bool) -> None:
+    from meshnode.cli.evaluate.command import EXIT_FAILED, exit_by_score
+
+    status = _attached_end(run_id, node)
     _print_attached(status, as_json=as_json)
     if status["status"] != "done":
         click.get_current_context().exit(EXIT_FAILED)

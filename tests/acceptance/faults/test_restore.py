@@ -59,6 +59,17 @@ def test_damage_is_named_and_one_restore_repairs_it(machines):
     assert "good was not replaced, because no copy of 1 runs" in server("backup good", code=1)
 
 
+def test_the_files_of_a_job_that_is_newer_than_the_backup_can_still_be_saved(machines):
+    server, *_ = machines
+    server(f"up --accept-apps {server.flags}")
+    server("backup early")
+    run = finish_job(server)
+    server("down")
+    server("restore early")
+    server("up")
+    assert_result_is_back(server, run)
+
+
 def test_a_node_of_the_replaced_epoch_leaves_a_restored_job_in_a_shared_store(machines, tmp_path):
     server, box, _ = machines
     for machine in (server, box):
