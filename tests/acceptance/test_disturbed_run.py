@@ -35,6 +35,7 @@ class Services:
     def __init__(self) -> None:
         self.billed = 0
         self.held = 0
+        self.answered: set[str] = set()
         self.faults: list[tuple[int, str]] = []
 
     @property
@@ -57,6 +58,7 @@ class Services:
         finally:
             self.held -= 1
         [passage] = re.findall(r"passage (\d+)", request.body.decode())
+        self.answered.add(passage)
         answer = "yes" if int(passage) % 4 else "no"
         is_xml = b"<answer>" in request.body  # DSPy's default format depends on its version
         text = f"<answer>{answer}</answer>" if is_xml else f"[[ ## answer ## ]]\n{answer}\n\n[[ ## completed ## ]]"
@@ -106,7 +108,7 @@ async def test_a_disturbed_run_has_the_right_score_and_bill(cluster: Cluster, tm
         undisturbed = command("runs", "wait", "last")
         assert (undisturbed["score"], undisturbed["failed"]) == (75.0, 0)
 
-        services.billed = 0
+        services.billed, services.answered = 0, set()
         faults = ("hung", "no credit", "dead retriever", "slow at the pause", "slow at the kill")
         services.faults = [(300 * number, fault) for number, fault in enumerate(faults, 1)]
         command("models", "limit", "gpt", "--requests-per-minute", "60")
@@ -138,6 +140,8 @@ async def test_a_disturbed_run_has_the_right_score_and_bill(cluster: Cluster, tm
                 lambda: requests_known_to(survivor, client, paused["run"]) >= services.billed - services.held,
                 "a copy of the coordinator's spend records",
             )
+            # Likewise the rows that are not stored yet, of which a slower disk has more.
+            wait_until(lambda: status()["done"] >= len(services.answered) - ROWS // 100, "stored rows")
             coordinator.kill()
             services.faults.pop(0)
 
