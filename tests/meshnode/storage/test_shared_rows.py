@@ -96,7 +96,7 @@ def test_any_order_of_reuses_additions_and_deletions(model, seed, restores) -> N
         assert [one.index for one in store.load_scores(run_id)] == [row.index for row in rows]
     with store._engine.connect() as connection:
         outcomes = [bytes(one) for one in connection.scalars(sa.text("SELECT outcome FROM meshnode_finished"))]
-    assert len(set(outcomes)) > 5
+    assert len(set(outcomes)) > 10
     assert restores or len(outcomes) == len(set(outcomes))
 
 
