@@ -78,14 +78,13 @@ def save_local_job(status: Mapping[str, Any], out: Path, *, as_json: bool) -> No
     async def save(job: JobReader) -> tuple[dict[str, Any], dict[str, Path]]:
         return msgspec.to_builtins(await job.result()), await api.download(job, out)
 
-    missing = f"the mesh has no record of job {status['run']}; to save its files, run this on a host that stores it"
-    result, saved = _read_local_job(status["run"], save, missing)
+    result, saved = _read_local_job(status["run"], save)
     outcome = {"status": status["status"], "score": status["score"], "spent_usd": None}
     finish_job(result | outcome, saved, "", as_json=as_json)
 
 
-def _read_local_job(run: str, read: Callable[[JobReader], Awaitable[T]], missing: str = "") -> T:
-    """Apply `read` to a job in this machine's run store. Raises InvalidInput if it has none. missing: its message."""
+def _read_local_job(run: str, read: Callable[[JobReader], Awaitable[T]]) -> T:
+    """Apply `read` to a job in this machine's run store. Raises InvalidInput if it has none."""
     import asyncio
 
     from meshnode.detached.local_store import LocalStore
@@ -99,7 +98,9 @@ def _read_local_job(run: str, read: Callable[[JobReader], Awaitable[T]], missing
     async def find_and_read(store: LocalStore) -> T:
         try:
             if not await store.may_have_copies() or (run_id := await store.call(find)) is None:
-                raise InvalidInput(missing or f"this machine stores no job {run!r}")
+                raise InvalidInput(
+                    f"the mesh has no record of job {run}; to save its files, run this on a host that stores it"
+                )
             return await read(JobReader.in_store(store, run_id))
         finally:
             await store.close()
