@@ -21,11 +21,12 @@ from meshnode.errors import MeshError
     is_flag=True,
     help="Also print the node's token, which the dashboard needs to sign in and make changes.",
 )
-@click.option("--sign-in", is_flag=True, help="Print a link that signs a browser in, once and within ten minutes.")
+@click.option("--sign-in", is_flag=True, help="Print a link that signs one browser in, read-only, within ten minutes.")
 @click.option("--open", "in_browser", is_flag=True, help="Open the dashboard in the browser.")
 def dashboard(node: MeshConnection, show_token: bool, in_browser: bool, sign_in: bool) -> None:
     """Print the URL of the dashboard.
 
+    To resume or cancel a run there, enter the token once. To edit variables, the node also needs --page-edits.
     Without a running node, this command serves the dashboard itself, until Ctrl-C.
     """
     found = node.any_node()

@@ -81,33 +81,26 @@ function confirmResume(run, done) {
   confirmAction(run, "resume", { verb: "Resume", note, dismiss: "Close", fields: [make("label", {}, "Total budget in USD ", budget)], body, done });
 }
 
-// Ask for the node's token, and post an action of a detached run. done: called after it has succeeded.
+// Ask for confirmation, and post an action of a detached run. done: called after it has succeeded.
 function confirmAction(run, action, { verb, note, dismiss, fields = [], body = () => ({}), done }) {
-  const field = make("input", { type: "password", autocomplete: "off", required: "" });
   const error = make("p", { class: "error", role: "alert" }), keep = make("button", { type: "button", class: "quiet" }, dismiss);
   const form = make("form", {},
     make("h3", { id: "run-action-title" }, `${verb} ${run.name || run.run}?`),
     make("p", { class: "aside" }, note),
     ...fields,
-    make("label", {}, "Token ", field),
-    make("p", { class: "aside" }, "Run ", make("code", {}, "meshnode dashboard --token"), " to get this node's token. It is stored only in this tab."),
+    tokenPrompt("run-action-token"),
     error, make("div", { class: "buttons" }, keep, make("button", { type: "submit" }, `${verb} run`)));
   const dialog = make("dialog", { "aria-labelledby": "run-action-title" }, form);
-  field.value = token;
   keep.addEventListener("click", () => dialog.close());
   dialog.addEventListener("close", () => dialog.remove());
   form.addEventListener("submit", async (event) => {
     event.preventDefault();
-    token = field.value.trim();
     try {
-      const response = await fetch(`/detached-runs/${encodeURIComponent(run.run)}/${action}`, { method: "POST", headers: { authorization: `Bearer ${token}`, "content-type": "application/json" }, body: JSON.stringify(body()) });
-      if (response.status === 401) token = "";
-      if (response.ok) {
-        dialog.close();
-        done?.();
-      } else setText(error, response.status === 401 ? "Invalid token for this node." : (await response.json()).error.message);
-    } catch {
-      setText(error, "The node is not responding.");
+      await postChange(form, `/detached-runs/${encodeURIComponent(run.run)}/${action}`, body());
+      dialog.close();
+      done?.();
+    } catch (failure) {
+      setText(error, failure.message);
     }
   });
   document.body.append(dialog);

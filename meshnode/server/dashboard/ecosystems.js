@@ -37,7 +37,7 @@ function drawEcosystems() {
 function openRestart(role, id) {
   setText($("restart-title"), `Restart ${isolate(role)} on ${nameOf(id)}?`);
   setText($("restart-error"), "");
-  $("restart-token").value = token;
+  $("restart-prompt").replaceChildren(tokenPrompt("restart-token"));
   $("restart-form").onsubmit = (event) => {
     event.preventDefault();
     void restartRole(role, id);
@@ -46,13 +46,10 @@ function openRestart(role, id) {
 }
 
 async function restartRole(role, node) {
-  token = $("restart-token").value.trim();
   try {
-    const response = await fetch("/ecosystems/restart", { method: "POST", headers: { authorization: `Bearer ${token}`, "content-type": "application/json" }, body: JSON.stringify({ role, node }) });
-    if (response.ok) return $("restart").close();
-    if (response.status === 401) token = "";
-    setText($("restart-error"), response.status === 401 ? "Invalid token for this node." : (await response.json()).error.message);
-  } catch {
-    setText($("restart-error"), "The node is not responding.");
+    await postChange($("restart-form"), "/ecosystems/restart", { role, node });
+    $("restart").close();
+  } catch (error) {
+    setText($("restart-error"), error.message);
   }
 }

@@ -28,7 +28,7 @@ function openEditor(name) {
   setText($("editor-title"), name);
   setText($("editor-about"), [isolate(one.description), truncate(allowedOf(one))].filter(Boolean).join(" · "));
   setText($("editor-error"), "");
-  $("editor-token").value = token;
+  $("editor-prompt").replaceChildren(tokenPrompt("editor-token"));
   $("editor-form").onsubmit = (event) => {
     event.preventDefault();
     if (field.value === shown) $("editor").close();
@@ -45,16 +45,11 @@ function openEditor(name) {
 
 // Use compare-and-set so that a concurrent change is not overwritten.
 async function write(name, value, expected) {
-  token = $("editor-token").value.trim();
   try {
-    const response = await fetch(`/variables/${encodeURIComponent(name)}`, { method: "POST", headers: { authorization: `Bearer ${token}`, "content-type": "application/json" }, body: JSON.stringify({ op: "cas", expected, value }) });
-    const reported = await response.json();
-    if (!response.ok) {
-      if (response.status === 401) token = "";
-      setText($("editor-error"), response.status === 401 ? "Invalid token for this node." : reported.error.message);
-    } else if (!reported.swapped) setText($("editor-error"), "The value changed while you were editing. Close this dialog, check the new value and try again.");
-    else $("editor").close();
-  } catch {
-    setText($("editor-error"), "The node is not responding.");
+    const { swapped } = await postChange($("editor-form"), `/variables/${encodeURIComponent(name)}`, { op: "cas", expected, value });
+    if (swapped) $("editor").close();
+    else setText($("editor-error"), "The value changed while you were editing. Close this dialog, check the new value and try again.");
+  } catch (error) {
+    setText($("editor-error"), error.message);
   }
 }

@@ -35,6 +35,7 @@ function drawVariables() {
   setText($("variables-count"), state.variables.length ? `${state.variables.length}` : "");
   $("variables-card").hidden = !state.variables.length;
   $("edit-column").hidden = !edits;
+  $("edits-off").hidden = edits;
   sync($("variables"), state.variables, (one) => one.name,
     (one) => {
       const button = make("button", { type: "button", class: "quiet", "aria-label": `Edit ${one.name}` }, "Edit");

@@ -5,8 +5,6 @@
 const BRIEF = 160; // maximum length of inline text, in characters
 const NO_METRIC = "(none)"; // as in meshnode/evaluation/options.py
 
-let token = ""; // the node's token, once the user has entered it
-
 const $ = (id) => document.getElementById(id);
 
 function make(tag, attributes = {}, ...children) {

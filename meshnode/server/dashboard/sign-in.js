@@ -1,6 +1,41 @@
-// Sign-in for nodes that require a credential for some or all reads. The node sets a read-only session cookie,
-// so other scripts fetch as usual, and the credential itself is not stored.
+// Credentials. For reads, a sign-in sets a read-only session cookie, so other scripts fetch as usual. Changes need the
+// node's token. Browsers send a cookie to every port of a host, so the token goes into sessionStorage instead, which
+// only this origin and this tab can read. Personal keys are never stored.
 "use strict";
+
+// The part of a dialog that asks for the node's token. It is hidden while this tab has the token.
+function tokenPrompt(id) {
+  const prompt = make("div", { class: "token-prompt" },
+    make("label", {}, "Token ", make("input", { id, type: "password", autocomplete: "off" })),
+    make("p", { class: "aside" }, "Changes need this node's token, which ", make("code", {}, "meshnode dashboard --token"), " prints on its host. This tab remembers it."));
+  askForToken(prompt, !sessionStorage.getItem("token"));
+  return prompt;
+}
+
+function askForToken(prompt, isNeeded) {
+  prompt.hidden = !isNeeded;
+  prompt.querySelector("input").required = isNeeded;
+}
+
+// Post a change with the token, from this tab or from the form's prompt. Returns the reply, or throws an error to show.
+async function postChange(form, path, body) {
+  const prompt = form.querySelector(".token-prompt");
+  const token = prompt.hidden ? sessionStorage.getItem("token") : prompt.querySelector("input").value.trim();
+  const request = { method: "POST", headers: { authorization: `Bearer ${token}`, "content-type": "application/json" }, body: JSON.stringify(body) };
+  const isWellFormed = /^[!-~]+$/.test(token ?? "");
+  const response = isWellFormed && await fetch(path, request).catch(() => null);
+  if (!isWellFormed || response?.status === 401) {
+    const message = prompt.hidden ? "The node has a new token, as after a restart. Enter it to continue." : "Invalid token for this node.";
+    sessionStorage.removeItem("token");
+    askForToken(prompt, true);
+    throw new Error(message);
+  }
+  const reply = await response?.json().catch(() => null);
+  if (!reply) throw new Error("The node is not responding.");
+  if (!response.ok) throw new Error(reply.error.message);
+  sessionStorage.setItem("token", token);
+  return reply;
+}
 
 // Show the sign-in form if the node rejects this browser, or a sign-out button if it has a session.
 async function checkSession() {
@@ -30,7 +65,7 @@ function showSignIn({ isOptional = false } = {}) {
   const form = make("form", {},
     make("h3", { id: "sign-in-title" }, "Sign in"),
     make("label", {}, "API key or token ", field),
-    make("p", { class: "aside" }, "Use a personal API key with read access, or the token that ", make("code", {}, "meshnode dashboard --token"), " prints. With ", make("code", {}, "--sign-in"), ", it prints a link instead."),
+    make("p", { class: "aside" }, "Use a personal API key with read access, or the token that ", make("code", {}, "meshnode dashboard --token"), " prints. With ", make("code", {}, "--sign-in"), ", it prints a link instead. Only the token also allows changes."),
     error,
     make("div", { class: "buttons" }, make("button", { type: "submit" }, "Sign in")));
   form.addEventListener("submit", async (event) => {
@@ -45,12 +80,13 @@ function showSignIn({ isOptional = false } = {}) {
 }
 
 // Start a session and reload the page. Returns the error message, if any.
-async function signIn(credential) {
+async function signIn(credential, { isLink = false } = {}) {
   const invalid = "This key or token is invalid, expired or revoked.";
   if (!/^[!-~]+$/.test(credential)) return invalid;
   try {
     const response = await fetch("/sign-in", { method: "POST", headers: { authorization: `Bearer ${credential}` } });
     if (!response.ok) return response.status === 401 ? invalid : (await response.json()).error.message;
+    if (!isLink && (await response.json()).actor === "node-token") sessionStorage.setItem("token", credential);
   } catch {
     return "The node is not responding.";
   }
@@ -61,7 +97,10 @@ async function signIn(credential) {
 function showSignOut(actor) {
   if (!actor || $("sign-out")) return;
   const button = make("button", { id: "sign-out", type: "button", class: "quiet", title: `Signed in as ${actor}` }, "Sign out");
-  button.addEventListener("click", () => fetch("/sign-out", { method: "POST" }).finally(() => location.reload()));
+  button.addEventListener("click", () => {
+    sessionStorage.removeItem("token");
+    void fetch("/sign-out", { method: "POST" }).finally(() => location.reload());
+  });
   $("theme").before(button);
 }
 
@@ -70,7 +109,7 @@ async function followLink() {
   const code = /^#sign-in=(.+)/.exec(location.hash)?.[1];
   if (!code) return checkSession();
   history.replaceState(null, "", location.pathname);
-  if (!(await signIn(code))) return;
+  if (!(await signIn(code, { isLink: true }))) return;
   await checkSession();
   if ($("sign-in")) setText($("sign-in-error"), "This link was already used, or has expired.");
 }

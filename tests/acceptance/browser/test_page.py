@@ -154,7 +154,8 @@ def test_editing_a_string_preserves_line_endings(mesh: Cluster, page: Page) -> N
         page.get_by_role("button", name=f"Edit {name}").click()
         page.locator("#editor-value").press("ControlOrMeta+End")
         page.keyboard.insert_text(more)
-        page.fill("#editor-token", token)
+        if page.locator("#editor-token").is_visible():
+            page.fill("#editor-token", token)
         page.get_by_role("button", name="Set for all nodes").click()
         expect(page.locator("#editor")).not_to_be_visible(timeout=PATIENCE_MS)
 
