@@ -31,6 +31,7 @@ class Charge:
         "least",
         "money",
         "parked",
+        "queued_s",
         "run",
         "ticket",
         "ticket_s",
@@ -48,6 +49,7 @@ class Charge:
         self.budgets: list[BudgetLease | None] = []
         self.lacks: tuple[str, Kind] | None = None  # the limit it is waiting for
         self.parked: tuple[str, Kind] | None = None  # a limit without room for it; nothing is leased for it meanwhile
+        self.queued_s = math.inf  # when it began to wait
         self.blocked_s = math.inf  # when it first lacked requests or tokens
         self.ticket = 0
         self.ticket_s = -math.inf  # when it last needed its ticket

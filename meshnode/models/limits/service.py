@@ -44,6 +44,7 @@ from meshnode.state.replication.steadiness import is_memory_only
 log = structlog.get_logger("meshnode.models.limits")
 
 WAIT_S = 600.0  # longest time a request waits for quota
+ROUTINE_WAIT_S = 1.0  # the renewal of a budget lease takes less
 PROPOSE_S = 5.0
 NO_LEADER_S = 9.0  # requests stop waiting once lease renewals have failed this long for lack of a leader
 SYNC_S = 2.0  # a limited call waits this long for a leader on a node that has only stale state
@@ -299,15 +300,19 @@ class LimitService:
             self._schedule_renewal()
 
     def waiting(self, runs: Collection[str] = ()) -> dict[str, int]:
-        """Return the number of waiting requests, by human-readable reason. runs: omit the budgets of all others."""
+        """Return the number of waiting requests, by human-readable reason. runs: omit the budgets of all others.
+
+        A short wait for a budget is the routine renewal of its lease, however much is left, and is not reported.
+        """
         found: dict[str, int] = {}
         if self._shares is not None:
-            reason, run = "", ""
+            reason, run, is_routine = "", "", False
             for charge in self._shares.waiting:
                 if charge.lacks is not None:
                     scope, _, name = charge.lacks[0].partition(" ")
                     reason, run = self._wait_reason(*charge.lacks), name if scope == "run" else ""
-                if not (runs and run) or run in runs:
+                    is_routine = charge.lacks[1] == "money" and clock() < charge.queued_s + ROUTINE_WAIT_S
+                if not is_routine and (not (runs and run) or run in runs):
                     found[reason] = found.get(reason, 0) + 1 + charge.behind
         return found
 
@@ -526,7 +531,8 @@ class LimitService:
         rules = self.ledger.rules(account) or Rules()
         if (problem := self._mesh.state.freshness.problem) is not None:
             return f"a leader to grant quota ({problem})"
-        return f"the limit of {name_of(account)}: {format_limit(rules, kind)}"
+        limit = f"the limit of {name_of(account)}: {format_limit(rules, kind)}"
+        return f"{limit}, whose rest is reserved for other requests" if kind == "money" else limit
 
     def cut_short(self, account: str, charge: Charge, tokens: int) -> BudgetUsedUp:
         """Return the error for a response that needed more than the output tokens which a budget covered."""

@@ -111,7 +111,7 @@ class Shares:
         """Admit a request and return True, or queue it behind others waiting for the same accounts."""
         if self.try_enter(now_s, charge):
             return True
-        self.waiting[charge] = None
+        self.waiting[charge], charge.queued_s = None, now_s
         self._schedule(self._next_take_s(now_s, charge))
         return False
 

@@ -102,6 +102,17 @@ async def test_a_run_does_not_report_that_it_waits_for_the_budget_of_another() -
         await asyncio.gather(*pending)
 
 
+async def test_the_renewal_of_a_budget_lease_is_not_reported_as_a_wait(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("meshnode.models.limits.service.ROUTINE_WAIT_S", 600.0)
+    prices, reported = {"price_input": 1, "price_output": 1}, []
+    async with Stub(completion("hello")) as stub, mesh({"gpt": {"base": stub.base, **prices}}) as (node,):
+        limits = node.models.limits
+        await limits.set("run r1", Rules(money=NANO))
+        limits.on_wait = lambda: reported.append(limits.waiting())
+        await node.models.ask(call(run="r1"))
+    assert reported == [{}]
+
+
 def test_a_cost_and_a_smaller_remainder_never_look_equal() -> None:
     assert distinct_dollars(0.5, 0.25) == ("0.50 USD", "0.25 USD")
     assert distinct_dollars(0.1234, 0.1229) == ("0.1234 USD", "0.1229 USD")
