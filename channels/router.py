@@ -261,13 +261,11 @@ class Router:
         For protocols that do their own retries. Returns whether a link accepted it, which does not guarantee delivery.
         """
         now, to = time.monotonic(), self.peers.get(peer)
-        if (
-            self._closed
-            or to is None
-            or len(body) > self._sending.max_unchunked_bytes
-            or to.out_bytes > self._spec.queue_bytes
-        ):
+        if self._closed or to is None:
             self._drops.count("untold")
+            return False
+        if len(body) > self._sending.max_unchunked_bytes or to.out_bytes > self._spec.queue_bytes:
+            self._drops.count("overflow")
             return False
         if to.path is not None:
             sent_at = now + self._wall

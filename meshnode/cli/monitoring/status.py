@@ -12,9 +12,12 @@ from meshnode.cli.common.output import print_json, print_pairs, print_status, pr
 from meshnode.cli.connection.flags import host_option, mesh_options
 from meshnode.cli.connection.http_client import get
 from meshnode.cli.connection.mesh_connection import MeshConnection
+from meshnode.core.channel_drops import lost_messages
 from meshnode.core.host.setup_advice import start_with
 
 _on = host_option("The node, by name or id [the local node, or the seed].")
+#: Fields of a status that appear only if they are set. A node without a log has no term or commit index.
+_OPTIONAL = ("term", "commit_index", "learners", "leader_unreachable", "log", "errors", "evaluated")
 
 
 @click.command()
@@ -61,25 +64,26 @@ def members(releases: bool, node: MeshConnection, as_json: bool) -> None:
 @mesh_options
 @json_option
 def status(host: str | None, node: MeshConnection, as_json: bool) -> None:
-    """Show a node's status: mesh, leader, voters, log, channels."""
+    """Show the leader, the voters and each channel's traffic.
+
+    This is one node's view. --json adds the counters of its log, and every reason for a dropped message.
+    """
     found = _report_of(node, host, "status")
     if as_json:
         print_json(found)
         return
     names = {one["node_id"]: one["name"] for one in (*get(node, "/members"), *found.get("votes", ()))}
-    print_pairs(
-        {name: _named(name, value, names) for name, value in found.items() if name not in ("channels", "votes")}
-    )
+    print_pairs({name: _named(name, value, names) for name, value in _overview(found).items()})
     if votes := found.get("votes"):
         print_table(
             ("node", "votes", "reason"),
             ((one["name"], "yes" if one["votes"] else "no", one["reason"]) for one in votes),
         )
-    channels = found.get("channels") or {}
+    channels = {name: one | {"dropped": lost_messages(one)} for name, one in (found.get("channels") or {}).items()}
     counted = ("sent", "received", "in_flight", "queued", "dropped", "links")
     print_table(
         ("channel", *(f"#{name.replace('_', ' ')}" for name in counted)),
-        ((name, *(_total(counts.get(column)) for column in counted)) for name, counts in channels.items()),
+        ((name, *(counts.get(column) or 0 for column in counted)) for name, counts in channels.items()),
     )
 
 
@@ -145,6 +149,20 @@ def _report_of(node: MeshConnection, host: str | None, report: str) -> Any:
     return get(target, f"/{report}" if host is None else f"/members/{quote(host, safe='', errors='replace')}/{report}")
 
 
+def _overview(status: dict[str, Any]) -> dict[str, Any]:
+    """Return the fields of a status that a person needs, without those that have nothing to report."""
+    log, security = status.get("log") or {}, status.get("security") or {}
+    shown = {name: value for name, value in status.items() if name not in ("channels", "votes")}
+    shown["log"] = log.get("failed") and f"cannot be written: {log['failed']}"
+    if security.get("encrypted"):
+        revoked = f"; revoked: {', '.join(security['revoked'])}" if security.get("revoked") else ""
+        certificates = " and node certificates" if security.get("certificates") else ""
+        shown["security"] = f"encrypted, with mesh key {', '.join(security.get('keys', ()))}{certificates}{revoked}"
+    else:
+        shown["security"] = "not encrypted"
+    return {name: value for name, value in shown.items() if _plain(value) or name not in _OPTIONAL}
+
+
 def _named(key: str, value: Any, names: dict[str, str]) -> object:
     """Format a status value, adding names to node ids."""
     if key == "voters_down":
@@ -207,8 +225,3 @@ def _plain(value: Any) -> object:
         case float():
             return f"{value:.3g}"
     return value
-
-
-def _total(value: Any) -> object:
-    """A count, or the sum of counts by reason."""
-    return sum(value.values()) if isinstance(value, dict) else 0 if value is None else value

@@ -14,6 +14,7 @@ from typing import Any, ClassVar
 
 import msgspec
 
+from meshnode.core.channel_drops import lost_messages
 from meshnode.core.host.system_info import resident_bytes
 from meshnode.core.live.service import Topic
 from meshnode.mesh import ChannelName, Request
@@ -145,7 +146,7 @@ def _traffic(counts: dict[str, Any]) -> Traffic:
     plain = ("sent", "received", "bytes_sent", "bytes_received", "queued", "in_flight")
     return Traffic(
         **{name: counts.get(name, 0) for name in plain},
-        dropped=sum((counts.get("dropped") or {}).values()),
+        dropped=lost_messages(counts),
         rtt_s=median(trips) if trips else None,
         rtt_max_s=max(trips) if trips else None,
     )
