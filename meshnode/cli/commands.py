@@ -66,10 +66,11 @@ ALIASES = {"page": "dashboard", "jobs": "runs"}
 
 #: The commands that `--help` lists, by heading.
 EVERYDAY = {
-    "Set up a mesh": ("up", "invite", "join", "down"),
+    "Set up a mesh": ("up", "invite", "join", "down", "cluster"),
+    "Inspect the mesh": ("status", "members", "dashboard", "doctor"),
+    "Agree on values": ("vars", "demos"),
     "Run scripts and programs": ("exec", "submit", "logs", "runs", "eval", "optimize"),
     "Use models": ("models", "ask", "spend"),
-    "Inspect the mesh": ("members", "dashboard", "doctor"),
 }
 
 #: The headings of `--help-all`, keyed by the first command under each.

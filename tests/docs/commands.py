@@ -41,8 +41,20 @@ these that applies:
 - With `--seed`, `--mesh-key FILE` defaults to the key of a local node in that mesh, or of the saved mesh.
 - `leave`, `keys reload`, `models reload`, `models key shared` and `models env` need the HTTP port of a running node,
   so their `--seed` must be a node on this machine.
-- With `--app` or `--here`, the work runs in this process, with the saved mesh's models and variables. `--no-mesh`
-  leaves the mesh out."""
+
+## Where the work runs
+
+| command | runs |
+|---|---|
+| `eval`, `run`, `optimize` or `demos select`, without `--app` | on the hosts, with the app that they already have |
+| `eval`, `run` or `optimize` with `--app` | on this machine alone |
+| the same with `--app` and `--detach` | on the hosts that accept apps, which get the current folder |
+| `demos select` with `--app` | on those hosts too, with or without `--detach` |
+| `submit` | on one host that accepts apps, which gets the script's folder |
+| `exec`, or `submit --here` | on this machine alone |
+
+Work on this machine still uses the saved mesh's models and variables, unless you pass `--no-mesh`. For `up`, `join` and
+`start`, `--app` names the app that the node itself serves."""
 #: Options documented once, in the introduction.
 COMMON = {"--node", "--tls-ca", "--json", "--help"}
 

@@ -12,6 +12,7 @@ reload` (or send SIGHUP). Finish each step everywhere before the next, and wait 
 
 from __future__ import annotations
 
+import shlex
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -71,9 +72,9 @@ def keygen(out: Path, as_json: bool) -> None:
     print_status(
         f"{out} holds mesh key {key.key_id}, readable by you alone. Give each host a copy. Then, on the first:"
     )
-    print_status(f"  meshnode start --bind 0.0.0.0 --mesh-key {out}")
+    print_status(f"  meshnode up --mesh-key {shlex.quote(str(out))}")
     print_status("and on every other host, with the address of a running node:")
-    print_status(f"  meshnode start --bind 0.0.0.0 --mesh-key {out} --seed HOST:7700")
+    print_status(f"  meshnode up --mesh-key {shlex.quote(str(out))} --seed HOST:7700")
 
 
 @click.group()

@@ -39,7 +39,7 @@ POINTS = 200  # points plotted for a long evaluation
 
 @click.group()
 def runs() -> None:
-    """Inspect stored evaluations and optimizations."""
+    """Inspect and control jobs, evaluations and other runs."""
 
 
 for _command in (*run_control.COMMANDS, rescore):

@@ -153,7 +153,10 @@ def wait(
 @mesh_options
 @json_option
 def cancel(run: str, node: MeshConnection, as_json: bool) -> None:
-    """End a detached run or a demo selection, keeping its finished rows."""
+    """End a detached run or a demo selection, keeping its finished rows.
+
+    It cannot be resumed afterwards. To stop a run for a while, use `runs pause`.
+    """
     target = resolve(run, node)
     if target.form == "attached" and _cancel_selection(target.run, node):
         (print_json if as_json else print_pairs)({"run": target.run, "status": "cancelled"})

@@ -66,9 +66,9 @@ def _run_options(command: C) -> C:
 def up(unset: tuple[str, ...], service: bool, foreground: bool, as_json: bool, **flags: Any) -> None:
     """Start this machine's node in the background.
 
-    The first time, this founds a mesh. The node offers the models of local vLLM, llama.cpp and Ollama servers. Flags,
-    API keys and base URLs are saved: a later `up` starts the node as before, and restarts it if one of them, a settings
-    file or the installed meshnode has changed.
+    The first time, this founds a mesh, or joins one with --seed and --mesh-key. The node offers the models of local
+    vLLM, llama.cpp and Ollama servers. Flags, API keys and base URLs are saved: a later `up` starts the node as before,
+    and restarts it if one of them, a settings file or the installed meshnode has changed.
     """
     before = _load()
     launch = _Launch.checked(before, given_flags(flags), unset, service=service, foreground=foreground)

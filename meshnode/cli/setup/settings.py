@@ -25,6 +25,8 @@ if TYPE_CHECKING:
 DEFAULT_APPS = "default"
 #: The flags of `start` that the help shows.
 _SHOWN = ("name", "providers", "model_urls", "tags", "port", "advertise")
+#: Those that only `up` shows, because the token of `join` replaces them.
+_SHOWN_BY_UP = ("seeds", "key_file")
 #: Flags that tie the node to the current directory: an app is imported from it, and a file may have relative paths.
 _NEED_FOLDER = {"app", "file"}
 _PORTS = 6  # gossip, the four channels and HTTP
@@ -46,9 +48,10 @@ class SetupCommand(SettingsCommand):
         """Return the command's own parameters, followed by those of `start`."""
         inherited = {option.name for option in SettingsCommand(None).params} - {"accept_apps"}
         parameters = super().get_params(ctx)
+        shown = _SHOWN + (_SHOWN_BY_UP if self.name == "up" else ())
         for option in parameters:
             if isinstance(option, click.Option) and option.name in inherited:
-                option.hidden = option.name not in _SHOWN
+                option.hidden = option.name not in shown
         return sorted(parameters, key=lambda one: one.name in inherited or one.name == "help")
 
 

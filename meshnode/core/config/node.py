@@ -135,7 +135,8 @@ class Config(BaseSettings):
         None, description="The directory for identity and state. Without it, each start is a new node."
     )
     key_file: Annotated[Path | None, Flag("FILE", "--mesh-key")] = Field(
-        None, description="The mesh's key, made by `meshnode keygen`. Without it, only a loopback address may be bound."
+        None,
+        description="The mesh's key, from `meshnode keygen`. Without it, `up` makes one, and `start` stays on loopback.",
     )
     certificate_file: Annotated[
         Path | None, Flag("FILE", "--certificate"), Unset("identity.cert in the data directory")

@@ -115,7 +115,9 @@ async def test_query_prints_responders_and_fails_without_any(meshnode: CommandLi
 async def test_status_and_programs_print_the_node_response(meshnode: CommandLine, node: StandIn) -> None:
     status = await meshnode.run("status", "--json")
     assert status.json == node.status()
-    assert "inference" in (await meshnode.run("status")).out
+    status = (await meshnode.run("status")).out
+    assert re.search(r"inference +7 +0 +0 +1 +0 ", status), "responses that came late are no loss"
+    assert "next_index" not in status
     programs = await meshnode.run("programs", "--json")
     assert programs.json == [{"name": "qa", "nodes": ["node-a"]}]
 
@@ -353,7 +355,7 @@ async def test_help_lists_every_command(meshnode: CommandLine) -> None:
     outcome = await meshnode.run("--help")
     assert outcome.code == 0
     everyday = re.findall(r"^  ([a-z]+) ", outcome.out, re.MULTILINE)
-    assert {"submit", "eval", "members", "doctor"} <= set(everyday)
+    assert {"submit", "eval", "members", "doctor", "vars", "demos", "status", "cluster"} <= set(everyday)
     assert len(everyday) <= 20
     assert "meshnode --help-all" in outcome.out
     assert re.findall(r"^  ([a-z]+) ", (await meshnode.run("--help-all")).out, re.MULTILINE) == list(COMMANDS)
