@@ -148,7 +148,7 @@ def test_a_job_leads_with_the_report_of_optimize_and_has_a_receipt(vendor, clust
 
     (project := tmp_path / "project").mkdir()
     shutil.copy(ROOT / "examples/tickets/support.csv", project)
-    start = readme_blocks("Submitting a script")[0].splitlines()[:-4]
+    start = readme_blocks("Running a script")[0].splitlines()[:-4]
     (project / "tune.py").write_text("\n".join([*start, *readme_blocks("Optimizing the script")]))
     save_keys(key := tmp_path / "mesh.key", KeyFile((make_key(),)))
     cluster.environment |= {"OPENAI_API_KEY": "made-up-key", "OPENAI_BASE_URL": vendor}
@@ -213,9 +213,47 @@ def test_a_sign_in_link_works_once(cluster, page):  # noqa: F811
 
     cluster.start("host", app=None, arguments=("--http-read", "token"))
     link = cluster.meshnode("dashboard", "--sign-in", "--node", "host").stdout.strip()
+    cluster.meshnode("vars", "register", "level", "int", "1", "--node", "host")
     page.goto(link)
+    expect(page.get_by_role("button", name="Sign out")).to_be_visible()
+    assert page.evaluate("sessionStorage.length") == 0
+    page.goto(link.partition("#")[0] + "mesh")
+    expect(page.locator("#edits-off")).to_be_visible()
     page.get_by_role("button", name="Sign out").click()
     expect(page.get_by_label("API key or token")).to_be_visible()
     assert "sign-in" not in page.url
     page.goto(link)
     expect(page.locator("#sign-in-error")).to_contain_text("already used")
+
+
+def test_signing_in_with_the_token_allows_changes_until_the_node_has_another(cluster, page):  # noqa: F811
+    from playwright.sync_api import expect
+
+    def edit(value):
+        page.get_by_role("button", name="Edit level").click()
+        page.fill("#editor-value", value)
+        page.get_by_role("button", name="Set for all nodes").click()
+
+    host = cluster.start("host", app=None, arguments=("--http-read", "token", "--page-edits"))
+    cluster.meshnode("vars", "register", "level", "int", "1", "--node", "host")
+    token = cluster.meshnode("dashboard", "--token", "--node", "host").stdout.split()[-1]
+    page.goto(f"http://{host.http}/runs")
+    page.get_by_label("API key or token").fill(token)
+    page.get_by_role("button", name="Sign in").click()
+    expect(page.get_by_role("button", name="Sign out")).to_be_visible()
+    page.goto(f"http://{host.http}/mesh")
+    edit("2")
+    expect(page.locator("#editor")).to_be_hidden()
+    expect(page.locator("#edits-off")).to_be_hidden()
+    assert cluster.meshnode("vars", "get", "level", "--node", "host").stdout == "2\n"
+    assert all(token not in cookie["value"] for cookie in page.context.cookies())
+
+    page.evaluate("sessionStorage.setItem('token', 'from-an-earlier-start')")
+    edit("3")
+    expect(page.locator("#editor-error")).to_contain_text("has a new token")
+    page.get_by_label("Token", exact=True).fill(token)
+    page.get_by_role("button", name="Set for all nodes").click()
+    expect(page.locator("#editor")).to_be_hidden()
+    page.get_by_role("button", name="Sign out").click()
+    expect(page.get_by_label("API key or token")).to_be_visible()
+    assert page.evaluate("sessionStorage.length") == 0

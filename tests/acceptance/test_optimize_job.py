@@ -25,7 +25,7 @@ async def test_a_killed_search_pays_only_for_requests_in_flight(vendor_job):  # 
         await asyncio.sleep(random.random() * 0.02)
         await whole(200, model.response_to(request.path, request.json))(request, write)
 
-    start = "\n".join(readme_blocks("Submitting a script")[0].splitlines()[:-6])
+    start = "\n".join(readme_blocks("Running a script")[0].splitlines()[:-6])
     [end] = readme_blocks("Optimizing the script")
     options = "exact_match, reflection_lm=dspy.LM('openai/gpt-4o'), max_trials=5)"
     end = end.replace("exact_match)", options).replace("[:60]", "[2:]").replace("[60:]", "[:2]")

@@ -17,8 +17,9 @@ from tests.support.waiting import wait_until
 _, INSTALL, THREE_WAYS = readme_blocks("meshnode")
 BY_INVITATION, BY_SEED, IN_DOCKER = THREE_WAYS.split("\n\n")
 (VARIABLE,) = readme_blocks("Sharing a variable")
-MODEL, APP, SELECT = readme_blocks("Selecting demos")
-SCRIPT, SUBMIT = readme_blocks("Submitting a script")
+MODEL, APP, SELECT, LOAD = readme_blocks("Selecting demos")
+SCRIPT, _COMMANDS = readme_blocks("Running a script")
+EXEC, _, SUBMIT = _COMMANDS.partition("\n")
 (OPTIMIZE,) = readme_blocks("Optimizing the script")
 
 
@@ -64,7 +65,7 @@ def save_project(shell: Shell) -> None:
 
 
 def take_the_tour(shell: Shell, server: Shell | None, *, validators: int = 3) -> None:
-    """See the channels, watch a variable, select demos and submit a job. server: where the model is to be added."""
+    """See the channels, watch a variable, select and load demos, and run a script. server: where to add the model."""
     status = shell(VARIABLE.replace(" & ", " >../watched 2>&1 & "))
     assert all(channel in status for channel in ("inference", "coordination", "telemetry", "real_time"))
     wait_until(lambda: " 0.2" in (shell.folder.parent / "watched").read_text(), "the watch")
@@ -78,6 +79,10 @@ def take_the_tour(shell: Shell, server: Shell | None, *, validators: int = 3) ->
     assert 'program.load("demos.json")' in selection
     if validators > 1:
         assert f"of {validators}" in shell("meshnode demos verify demos.json")
+    (shell.folder / "load.py").write_text(f"import dspy\n{LOAD}")
+    assert shell("python load.py").count("'ticket'") == 8
+    assert "team: accounts" in shell(EXEC)
+    (shell.folder / "best.json").unlink()
     output = shell(SUBMIT.splitlines()[0])
     assert "team: accounts" in output
     assert "Bootstrapped 4 full traces" in output
