@@ -79,7 +79,7 @@ if TYPE_CHECKING:
     from meshnode.programs.app import App
     from meshnode.programs.roles import ecosystem, role
 
-__version__ = "0.5.0"
+__version__ = "0.6.0"
 
 sys.meta_path.insert(0, MovedModules())
 
