@@ -136,7 +136,7 @@ class Config(BaseSettings):
     )
     key_file: Annotated[Path | None, Flag("FILE", "--mesh-key")] = Field(
         None,
-        description="The mesh's key, from `meshnode keygen`. Without it, `up` makes one, and `start` stays on loopback.",
+        description="The mesh's key, from `meshnode keygen`. Without it, `up` makes one and `start` uses loopback.",
     )
     certificate_file: Annotated[
         Path | None, Flag("FILE", "--certificate"), Unset("identity.cert in the data directory")
