@@ -5,7 +5,7 @@
 DATA holds the files of `public_tasks`, and gets the model's answers. Three nodes run each method with its defaults, the
 optimizer with those of `Optimize(retrieve=True)`. Random search gets at least the calls of the method that it is
 compared with. Intervals are across tasks, because the seeds of a task share its peculiarities.
-Needs torch, safetensors and tokenizers, and several CPU-minutes for each task and seed.
+Needs torch, safetensors and tokenizers<1, and several CPU-minutes for each task and seed.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""SmolLM2 with a few-shot prompt, fast enough for one CPU core. Needs torch, safetensors and tokenizers.
+"""SmolLM2 with a few-shot prompt, fast enough for one CPU core. Needs torch, safetensors and tokenizers<1.
 
 A model server would compute each prompt on its own. Here the prompts of a batch form a tree of tokens, so that a shared
 prefix is computed once. Answers are saved, so a benchmark can be resumed.
