@@ -342,7 +342,7 @@ class Jobs:
         """Remove what ended jobs have left on this node, until cancelled."""
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(erase_secrets_of_ended_jobs(self._mesh, self._detached.store))
-            tasks.create_task(remove_ended_budgets(self._mesh))
+            tasks.create_task(remove_ended_budgets(self._mesh, self._detached.kinds))
             if self._accepts:
                 tasks.create_task(maintain_folders(self._site().unstored, self._mesh, self._detached))
 

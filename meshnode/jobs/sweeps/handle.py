@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 from collections import Counter
-from collections.abc import Awaitable, Callable, Collection, Sequence
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -15,6 +15,7 @@ from consensus.machines.ledger import NANO, NONE, Limit
 from consensus.machines.runs import ACTIVE, SWEEP_ID, UNFINISHED, RunRecord, Status, member_id, member_number, sweep_of
 from meshnode.detached.api import DetachedRuns
 from meshnode.detached.messages import LiveProgress
+from meshnode.detached.run_kind import RunKind
 from meshnode.detached.status import catch_up, poll_owner, status_of
 from meshnode.errors import InvalidInput, MeshError, MeshTimeout
 from meshnode.evaluation.results import Spent
@@ -228,11 +229,17 @@ async def _for_each(items: Sequence[M], work: Callable[[M], Awaitable[T]]) -> li
     return [one for batch in batches for one in await asyncio.gather(*map(work, batch))]
 
 
-async def remove_ended_budgets(mesh: Mesh) -> None:
+async def remove_ended_budgets(mesh: Mesh, kinds: Mapping[str, RunKind]) -> None:
     """Remove the budgets of the sweeps that had ended at two checks in a row, until cancelled.
 
-    One check is not enough: the first members may end before the next ones are submitted.
+    One check is not enough: the first members may end before the next ones are submitted. A budget stays while it
+    applies to a run that can continue, which includes a done child whose failed rows can be retried.
     """
+
+    def can_continue(run: RunRecord) -> bool:
+        kind = kinds.get(run.spec.kind)
+        return run.status in (*UNFINISHED, "failed") or (run.status == "done" and bool(kind and kind.retries_rows))
+
     ended: set[tuple[str, int]] = set()
     while True:
         await asyncio.sleep(BUDGET_KEPT_S)
@@ -241,7 +248,7 @@ async def remove_ended_budgets(mesh: Mesh) -> None:
             if sweeps := set(filter(SWEEP_ID.fullmatch, names)):
                 await mesh.state.barrier("linearizable")
             records = list(runs := mesh.state.machine.runs)
-            open_runs = (one.run_id for one in records if one.status in (*UNFINISHED, "failed"))
+            open_runs = (one.run_id for one in records if can_continue(one))
             sweeps.difference_update(*map(runs.charged_with, open_runs))
             sizes = Counter(sweep_of(one.run_id) for one in records)
             before, ended = ended, {(sweep, sizes[sweep]) for sweep in sweeps}

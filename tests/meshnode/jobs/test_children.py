@@ -2,10 +2,12 @@
 
 import asyncio
 import re
+from functools import partial
 
 import pytest
 
 from meshnode.errors import BudgetUsedUp, InvalidInput
+from meshnode.jobs.sweeps import handle as sweep_handle
 from meshnode.models.limits.run_budget import account_of_run
 from meshnode.server.mesh_runs import MeshRuns
 from meshnode.shipping.bundle import file_of
@@ -147,6 +149,26 @@ async def test_a_retried_child_is_limited_by_the_budget_of_its_done_job(lab, nod
     rejected = len(server.asked)
     await (child := await node.detached.get(child_id)).resume(retry_failed=True)
     with pytest.raises(BudgetUsedUp, match=f"runs resume {job.id} --budget-usd"):
+        await child.wait(40)
+    assert 0 < len(server.asked) - rejected <= 20
+
+
+async def test_a_retried_child_is_limited_by_the_budget_of_its_done_sweep(lab, server, monkeypatch):
+    monkeypatch.setattr(sweep_handle, "BUDGET_KEPT_S", 1.0)
+    node = await lab.start("a", models={"small": {"base": server.base, **PRICED}})
+    await push(node.mesh, [file_of("app.py", APP.encode())], (), {})
+    server.answer_by(whole(400, {"error": {"message": "no"}}))
+    (lab.folder / "project/job.py").write_text(SCRIPT)
+    submit = partial(node.jobs.sweep, ["job.py", "{work}"], folder=lab.folder / "project", budget_usd=20 * USD)
+    (child_id,) = await results_of((await submit(each={"work": ["launch"]})).jobs[0])
+    await until(lambda: node.mesh.state.machine.runs.get(child_id).status == "done", within_s=60)
+    later = await submit(each={"work": ["fail"]})
+    await later.cancel()
+    await until(lambda: node.mesh.state.machine.ledger.rules(account_of_run(later.id)) is None, within_s=60)
+    server.answer_by(chat_handler("yes"))
+    rejected = len(server.asked)
+    await (child := await node.detached.get(child_id)).resume(retry_failed=True)
+    with pytest.raises(BudgetUsedUp):
         await child.wait(40)
     assert 0 < len(server.asked) - rejected <= 20
 
