@@ -386,10 +386,12 @@ class Machine:
             variables.Change(each.declaration.name, "removed", each.value, self.version, each.version) for each in ended
         ]
         self.rounds.restore(restored_rounds)
-        self.ledger = restored_ledger
-        self.runs = restored_runs
-        self.api_keys = restored_keys
-        self.promotions = restored_promotions
+        # In place, because readers hold these tables. The copies above have only checked the snapshot.
+        self.ledger.restore(restored_ledger.dump())
+        self.runs.restore(restored_runs.dump())
+        self.runs.payers = restored_runs.payers
+        self.api_keys.restore(restored_keys.dump())
+        self.promotions.restore(restored_promotions.dump())
 
     def digest(self) -> str:
         """SHA-256 of the snapshot: equal on all nodes that applied the same entries."""

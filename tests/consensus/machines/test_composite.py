@@ -111,6 +111,14 @@ def cut(chunks: Iterable[bytes], rng: random.Random) -> list[bytes]:
     return [whole[low:high] for low, high in zip([0, *cuts], [*cuts, len(whole)], strict=True)]
 
 
+def test_a_snapshot_is_restored_into_the_tables_that_readers_already_hold() -> None:
+    source, machine = Machine(), Machine()
+    tables = dict(vars(machine))
+    machine.restore(source.snapshot())
+    for name in ("ledger", "runs", "api_keys", "promotions", "variables", "sessions", "rounds"):
+        assert getattr(machine, name) is tables[name], name
+
+
 def test_a_snapshot_with_a_variable_that_has_no_value_is_refused_as_a_whole() -> None:
     source, machine = Machine(), Machine()
     source.apply(1, clients.encode(clients.Open()))
