@@ -31,13 +31,11 @@ from meshnode.models.limits.spend_database import SpendDatabase
 from meshnode.models.limits.spend_rollup import store_hourly, store_monthly
 from meshnode.state.wal import DirectoryLock
 from meshnode.state.wal.epochs import start_epoch
-from meshnode.storage.copies import PRUNED, fence_of
+from meshnode.storage.copies import PRUNED, RUN_EPOCH_GAP, fence_of
 from meshnode.storage.runs import check_run_id
 from meshnode.storage.sql_copies import SqlCopies
 
-#: Added to each run's fencing epoch, to overtake the owners that it has had since the backup.
-RUN_EPOCH_GAP = 1000
-#: The epoch is also at least the seconds since this Unix time, to overtake an earlier restore of the same backup.
+#: A run's new epoch is at least the seconds since this Unix time, to overtake an earlier restore of the same backup.
 RUN_EPOCH_ORIGIN_S = 1_750_000_000
 
 

@@ -29,6 +29,7 @@ from meshnode.detached.messages import (
     ShareRows,
 )
 from meshnode.detached.placement import Placement
+from meshnode.detached.restored_jobs import collect_later_responses
 from meshnode.detached.status import POLL_S
 from meshnode.detached.stored_status import STATUS_PART, StatusWriter
 from meshnode.detached.transfer import serve_writes
@@ -282,6 +283,7 @@ class RunOwnership:
             else:
                 await writer.drop_absent_mirror()
                 await writer.fence()
+                await collect_later_responses(self._mesh, record, writer)
                 await stored.begin()
                 if amend is not None:
                     await amend(writer)
@@ -300,6 +302,7 @@ class RunOwnership:
         tasks: list[asyncio.Task[None]] = []
         try:
             await writer.fence()
+            await collect_later_responses(self._mesh, record, writer)
             await stored.begin()
             with run_context(budget_usd=record.budget, wind_down=owned.wind_down):
                 engine = asyncio.create_task(self._execute(record, writer, owned.progress))

@@ -12,6 +12,8 @@ from meshnode.storage.runs import Checkpoint, Finished, Point, Run
 Section: TypeAlias = Literal["parts", "rows", "history"]
 
 PRUNED = 2**63 - 1  # the fence of a deleted copy, which rejects every write
+#: A restore adds this to each run's fencing epoch, to overtake the owners that it has had since the backup.
+RUN_EPOCH_GAP = 1000
 
 
 class Part(msgspec.Struct, array_like=True, frozen=True):

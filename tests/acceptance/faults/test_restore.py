@@ -3,6 +3,8 @@
 import json
 import random
 import sqlite3
+import subprocess
+import sys
 import time
 from contextlib import closing
 
@@ -10,6 +12,7 @@ import pytest
 
 from meshnode.detached.redundancy import SWEEP_S
 from tests.acceptance.test_joining import machines as machines
+from tests.meshnode.jobs.test_verdict import ASK
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.timeout(600)
@@ -88,3 +91,45 @@ def test_a_node_of_the_replaced_epoch_leaves_a_restored_job_in_a_shared_store(ma
         execute(tmp_path / "shared.db", "DELETE FROM meshnode_fences WHERE run_id = 'pruned'")
         server("up")
         assert_result_is_back(server, run)
+
+
+@pytest.fixture
+def vendor(tmp_path):
+    """The base URL of the stand-in model."""
+    ready = tmp_path / "ready"
+    with subprocess.Popen([sys.executable, "-m", "meshnode", "lm", "serve", "--ready-file", ready]) as process:
+        try:
+            wait_until(ready.exists, "the model server")
+            yield json.loads(ready.read_text())["base"]
+        finally:
+            process.terminate()
+
+
+def test_after_a_restore_survivors_enforce_new_budgets_and_supply_later_responses(machines, vendor, tmp_path):
+    server, box, _ = machines
+    server.environment["MESHNODE_RUNS"] = f"sqlite:///{tmp_path}/first.db"
+    box.environment |= {"OPENAI_BASE_URL": vendor, "OPENAI_API_KEY": "none"}
+    server(f"up --accept-apps {server.flags}")
+    box(f"join {server.json('invite')['token']} --provider openai {box.flags}")
+    (server.home / "project").mkdir()
+    (server.home / "project/job.py").write_text(f"""{ASK}
+for number in range(20):
+    while number == 3 and not os.path.exists("{tmp_path}/gate"):
+        time.sleep(0.05)
+    ask(f"question {{number}}", "gpt-4o-mini")
+""")
+    server("submit --folder project --name long --budget-usd 1 job.py")
+    wait_until(lambda: server.json("runs status long")["done"] == 3, "the first responses")
+    server("backup early")
+    (tmp_path / "gate").touch()
+    server("runs wait long")
+
+    server("down")
+    server.environment["MESHNODE_RUNS"] = f"sqlite:///{tmp_path}/second.db"
+    server("restore early")
+    server("up")
+    replay = server.json("runs wait long")["replay"]
+    assert (replay["replayed"], replay["requested"]) == (20, 0)
+    server("submit --folder project --name short --budget-usd 0.00003 job.py")
+    wait_until(lambda: server.json("runs status short")["status"] not in ("queued", "running"), "the job to stop")
+    assert server.json("runs status short")["status"] == "paused"
