@@ -83,7 +83,8 @@ class Backups:
             yield StateChunk(chunk)
         complete: set[str] = set()
         damaged: dict[str, str] = {}  # a node with a damaged copy, by run
-        missed = {"are down": [node.name for node in nodes if node.state in ("dead", "suspect")]}
+        live = {node.name for node in nodes if node.state == "alive"}  # a replacement may have its predecessor's name
+        missed = {"are down": [node.name for node in nodes if node.name not in live]}
         for member in (member for member in members if member.state == "alive"):
             try:
                 async for rows in self._spend_of(member):

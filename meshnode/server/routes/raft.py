@@ -24,7 +24,7 @@ MAX_BODY_BYTES = 4096
 
 
 class RaftChangeBody(msgspec.Struct, forbid_unknown_fields=True):
-    """Body of POST /raft. `node` is a name or an id."""
+    """Body of POST /raft. `node` is a name, an id, or the 12 characters of an id that `members` shows."""
 
     op: Literal["transfer", "add", "remove"]
     node: str
@@ -73,7 +73,7 @@ def resolve_target(
     If names collide, removal prefers the dead node and other operations the live one. Raises InvalidInput.
     """
     known = list(members)
-    matches = [one for one in known if change.node in (one.name, one.node_id)]
+    matches = [one for one in known if change.node in (one.name, one.node_id, one.node_id[:12])]
     if not matches and change.node not in raft_ids:
         names = ", ".join(sorted({one.name for one in known if one.role == "node"}))
         raise InvalidInput(f"no node is called {change.node!r}, so nothing was changed; known nodes: {names}")
@@ -83,7 +83,10 @@ def resolve_target(
         ids = [one for one in ids if one in raft_ids] or [one for one in ids if one in absent]
         ids = ids or [one.node_id for one in matches if one.node_id in raft_ids]  # the leader explains that it is alive
         if not ids:
-            raise InvalidInput(f"{change.node} is neither a voter nor a learner, so nothing was changed")
+            raise InvalidInput(
+                f"{change.node} is neither a voter nor a learner, so nothing was changed; a dead node leaves the "
+                "member list after a day"
+            )
     if len(ids) > 1:
         raise InvalidInput(f"{len(ids)} nodes are called {change.node!r}; specify one by its id: {', '.join(ids)}")
     return ids[0]

@@ -24,6 +24,11 @@ def test_unknown_node_is_rejected() -> None:
         resolve_target(RaftChangeBody("remove", "c"), MEMBERS, DECIDING)
 
 
+def test_the_short_id_of_the_member_list_is_accepted() -> None:
+    node_id = "faeb47b59f8f21c9fbf158ae7f80b9d5"
+    assert resolve_target(RaftChangeBody("remove", node_id[:12]), [member("a", node_id, "dead")], [node_id]) == node_id
+
+
 def test_a_stopped_node_without_a_vote_can_be_removed_for_the_sake_of_its_runs() -> None:
     assert resolve_target(RaftChangeBody("remove", "c"), MEMBERS, DECIDING, ["id-c"]) == "id-c"
 
