@@ -159,7 +159,8 @@ class CopyCensus:
         down = [one.name for one in members if one.node_id in holders and one.name not in alive and not one.retiring]
         has_lost = any(len(one.confirmed) < len(one.records[0].copies) for one in groups if one.count < 2)
         if none or (one_copy and (down or len(self._stores()) > 1 or (has_lost and self.broken() & holders))):
-            problems.append(f"{none:,} runs have no reachable copy, and {one_copy:,} have only one")
+            counts = {"no reachable copy": none, "only one reachable copy": one_copy}
+            problems += [f"{count:,} runs have {what}" for what, count in counts.items() if count]
         if unsteady:
             report["no_steady_copy"] = unsteady
             problems.append(f"{unsteady:,} runs have no copy on a steady host")

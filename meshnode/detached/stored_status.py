@@ -127,7 +127,7 @@ class StatusWriter:
         try:
             await self._save(replace(stored, progress=progress, refusals=refusals))
         except MeshError as error:
-            log.info("cannot store the status of a detached run", run=self._record.run_id, error=str(error))
+            log.debug("cannot store the status of a detached run", run=self._record.run_id, error=str(error))
 
     async def _save(self, status: StoredStatus) -> None:
         status = replace(status, notified=self._notified() or status.notified)

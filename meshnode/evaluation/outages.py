@@ -428,4 +428,4 @@ class OutageDetector:
 def summarize(error: TaskError) -> str:
     """Return an error in one short line, without the details that change from one attempt to the next."""
     message = " ".join(error.message.split()).partition("; tried for ")[0].partition("; it is asked again in ")[0]
-    return f"{error.type}: {message[:200]}"
+    return f"{error.type}: {message[:200]}{'…' if len(message) > 200 else ''}"

@@ -249,7 +249,7 @@ class Dispatch:
 
     def _unknown(self, command: str) -> str:
         known = ", ".join(self.methods()) or "none"
-        return f"this node has no handler {command!r}; its handlers: {known}"
+        return f"the called node has no handler {command!r}; its handlers: {known}"
 
     def _fault(self, error: BaseException) -> FaultError:
         """Count an exception and convert it to an error response."""

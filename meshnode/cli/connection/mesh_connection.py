@@ -99,6 +99,8 @@ class MeshConnection:
         client = self.any_node()
         if (host := join_settings.member_at(client, self._mesh_settings["seeds"])) is None:
             raise MeshError("no member has the seed's address; choose one from `meshnode members` with --on HOST")
+        if not self.seeds and load_saved_mesh() is not None:
+            print_status("this machine's node is stopped, so another member responds; `meshnode up` starts it")
         return client, host
 
     def saved_mesh_node(self) -> LocalNode | None:

@@ -165,6 +165,10 @@ def _overview(status: dict[str, Any]) -> dict[str, Any]:
 
 def _named(key: str, value: Any, names: dict[str, str]) -> object:
     """Format a status value, adding names to node ids."""
+    if key == "format":
+        return f"{value} (the version of the shared state's format)"
+    if key == "errors":
+        return f"{_plain(value)} (responses to peers since this node started)"
     if key == "voters_down":
         return ", ".join(value) or "none"
     if key not in ("leader", "voters", "learners", "outdated"):

@@ -101,8 +101,9 @@ def select(
     if dry_run:
         if not estimate:
             raise UnknownMethod(f"no node can run {program!r}; see `meshnode programs`")
-        if as_json:
-            print_json(estimate)
+        with given.in_use():
+            if as_json:
+                print_json(estimate)
         return
     submission = {"metric": metric, "select": options}
     if detach or node.app is not None:

@@ -20,7 +20,7 @@ MAX_DEMO_CHARS = 400  # in the table; --json and the file have whole demos
 
 @contextmanager
 def round_view(program: str) -> Iterator[Callable[[dict[str, Any]], None]]:
-    """Show progress on stderr: one updating line in a terminal, otherwise one line per phase and wait."""
+    """Show progress on stderr: one updating line in a terminal, otherwise a few lines per phase."""
     from meshnode.optimization.demos.progress import RoundProgress, describe
 
     is_terminal = sys.stderr.isatty()
@@ -34,7 +34,8 @@ def round_view(program: str) -> Iterator[Callable[[dict[str, Any]], None]]:
                 before = waiting
             return
         current = RoundProgress(**progress["round"])
-        stage = f"{current.phase} {bool(current.reason)}"
+        quarter = 4 * current.scored // max(1, current.candidates) if current.phase == "commitments" else 0
+        stage = f"{current.phase} {bool(current.reason)} {quarter}"
         if is_terminal:
             sys.stderr.write(f"\r\x1b[K{visible(f'{program}: {describe(current)}')}")
         elif stage != before:
@@ -67,6 +68,14 @@ def report_selection(found: dict[str, Any], out: Path | None, *, as_json: bool) 
             print_status(f"{out} has the demos but no proof")
     if loadable is not None:
         print_status(f"load the demos in DSPy with: program.load({json.dumps(str(loadable), ensure_ascii=False)})")
+        if _has_mesh_model(found["dspy_state"]):
+            print_status("a predictor in it uses a model named mesh/…, so that program needs meshnode and a mesh")
+
+
+def _has_mesh_model(state: dict[str, Any]) -> bool:
+    from meshnode.optimization.demos.dspy_state import predictors_in
+
+    return any(str((one.get("lm") or {}).get("model")).startswith("mesh/") for one in predictors_in(state).values())
 
 
 def print_selection(found: dict[str, Any], *, as_json: bool) -> None:

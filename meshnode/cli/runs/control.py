@@ -275,7 +275,7 @@ def _print_attached(status: dict[str, Any], *, as_json: bool) -> None:
         score = None if status["score"] is None else f"{status['score']:.2f}"
         shown = {key: status[key] for key in ("run", "name", "status")} | {"score": score}
         print_pairs({key: value for key, value in shown.items() if value})
-        print_status(f"this run is not detached; `meshnode runs show {status['run']}` has its details")
+        print_status(f"the mesh does not manage this run; `meshnode runs show {status['run']}` has its details")
 
 
 def _attached_end(run_id: str, node: MeshConnection) -> dict[str, Any]:

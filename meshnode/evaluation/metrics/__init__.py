@@ -219,7 +219,7 @@ def _answer(fields: Any, what: str, field: str = "answer") -> Any:
     if field not in fields:
         there = ", ".join(map(str, fields)) or "nothing"
         hint = f"choose a column with --map {field}=COLUMN" if what == "example" else "name a field, as in exact@FIELD"
-        raise LookupError(f"the {what} has no {field!r} to compare; it has {there}; {hint}, or use your own metric")
+        raise LookupError(f"the {what} has no {field!r} to compare; {hint}, or use your own metric; it has {there}")
     return fields[field]
 
 

@@ -45,10 +45,8 @@ ADVISED_MARGIN = 1.5  # the next pricing may differ, and requests in flight rese
 def sampled_warning(used: int, examples: int) -> str:
     """Return the warning of a selection that `fitted` has changed."""
     whose, unit = ("the", "run") if current_run().job is None else ("the job's", "job")
-    return (
-        f"to fit {whose} budget, the search was shortened and used {used} of {examples} examples; "
-        f"start a new {unit} to spend more"
-    )
+    how = f"was shortened and used {used} of {examples} examples" if used < examples else "was shortened"
+    return f"to fit {whose} budget, the search {how}; start a new {unit} to spend more"
 
 
 async def fitted(

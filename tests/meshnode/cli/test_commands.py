@@ -116,7 +116,7 @@ async def test_status_and_programs_print_the_node_response(meshnode: CommandLine
     status = await meshnode.run("status", "--json")
     assert status.json == node.status()
     status = (await meshnode.run("status")).out
-    assert re.search(r"inference +7 +0 +0 +1 +0 ", status), "responses that came late are no loss"
+    assert re.search(r"inference +7 +0 +0 +1 +3 ", status), "responses that came late are no loss"
     assert "next_index" not in status
     programs = await meshnode.run("programs", "--json")
     assert programs.json == [{"name": "qa", "nodes": ["node-a"]}]

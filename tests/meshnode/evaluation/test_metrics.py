@@ -207,7 +207,7 @@ def test_metrics_are_symmetric_bounded_and_full_on_equals(one: str, other: str) 
 
 @pytest.mark.parametrize("metric", METRICS.values(), ids=METRICS)
 def test_missing_answer_is_reported(metric: Any) -> None:
-    with pytest.raises(LookupError, match="the prediction has no 'answer' to compare; it has text"):
+    with pytest.raises(LookupError, match=r"the prediction has no 'answer' to compare; .*exact@FIELD.*; it has text"):
         metric(Fields(answer="x"), Fields(text="x"))
     with pytest.raises(LookupError, match="the example has no 'answer'"):
         metric(Fields(text="x"), Fields(answer="x"))

@@ -169,7 +169,7 @@ class StandIn:
                 "inference": {
                     "sent": 7,
                     "bytes_sent": 700,
-                    "dropped": {"late": 2},
+                    "dropped": {"late": 2, "overflow": 3},
                     "queued": 1,
                     "peers": {
                         "bb": {"rtt": {"count": 4, "p50_s": 0.5, "p99_s": 0.75}},

@@ -42,7 +42,7 @@ async def test_first_event_has_all_sections(node: StandIn, client: httpx.AsyncCl
     assert [change["what"] for change in first["changes"]] == ["registered"]
     node_status = first["node:aa"]
     assert node_status["channels"]["inference"]["sent"] == 7
-    assert node_status["channels"]["inference"]["dropped"] == 2
+    assert node_status["channels"]["inference"]["dropped"] == 3, "late responses are no loss"
     assert node_status["evaluations"][0]["done"] == 3
     assert node_status["memory_bytes"] > 1_000_000
     assert TOKEN not in json.dumps(first)
