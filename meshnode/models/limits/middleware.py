@@ -138,6 +138,8 @@ class _LimitedBackend:
         """Admit, send and settle a request."""
         if self._price is None and call.price is not None:
             return await self._at_price(call.price).answer(call)
+        if self._is_paid:
+            await self._limits.catch_up_after_gap()
         try:
             if call.origin.run:
                 await self._limits.require_active(call.origin)

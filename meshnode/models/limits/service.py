@@ -48,6 +48,7 @@ ROUTINE_WAIT_S = 1.0  # the renewal of a budget lease takes less
 PROPOSE_S = 5.0
 NO_LEADER_S = 9.0  # requests stop waiting once lease renewals have failed this long for lack of a leader
 SYNC_S = 2.0  # a limited call waits this long for a leader on a node that has only stale state
+GAP_S = 2.0  # without a paid request for this long, a node confirms its copy of the limits
 CLOCK_POLL_INTERVAL_S = 60.0  # interval between polls of peers' clocks
 CLOCK_POLL_PEERS = 8  # peers per poll
 CLOCK_POLL_TIMEOUT_S = 1.0
@@ -91,7 +92,7 @@ class LimitService:
         self._refusals = BudgetRefusals(mesh, self._synced_period)
         self._calendar = BudgetCalendar()
         self._clock_task: asyncio.Task[None] | None = None
-        self._next_poll_s = -math.inf
+        self._next_poll_s = self._last_paid_s = -math.inf
         self._shares: Shares | None = None
         self._configured: dict[str, Rules] = {}  # not yet committed
         self._audited: dict[str, Rules] = {}  # concurrent requests may all commit a limit, but only one logs it
@@ -209,7 +210,17 @@ class LimitService:
             if self._mesh.state.freshness.level == "current":
                 with suppress(MeshError):
                     await self._mesh.state.barrier("linearizable", SYNC_S)
-            self._known_runs.append(run)
+            if run:
+                self._known_runs.append(run)
+
+    async def catch_up_after_gap(self) -> None:
+        """Call `catch_up` for the first paid requests after a gap, in which this node may have been suspended.
+
+        A node that knows of no limit needs no lease, so nothing else would make it wait for a budget that is new.
+        """
+        if clock() > self._last_paid_s + GAP_S:
+            await self.catch_up()
+        self._last_paid_s = clock()
 
     async def require_active(self, origin: Origin) -> None:
         """Raise BudgetUsedUp if the run behind a request has ended, or NoLeader if that cannot be confirmed."""

@@ -87,6 +87,22 @@ async def test_no_request_bypasses_a_limit_while_the_replica_lags(monkeypatch: p
         await asyncio.gather(*pending, return_exceptions=True)
 
 
+async def test_an_idle_node_catches_up_on_a_new_budget_before_it_pays(monkeypatch: pytest.MonkeyPatch) -> None:
+    apply = FeedFollower._apply
+
+    def apply_later(follower: FeedFollower, part: FeedPart) -> None:
+        asyncio.get_running_loop().call_later(0.3, apply, follower, part)
+
+    monkeypatch.setattr("meshnode.models.limits.service.SYNC_S", 30.0)
+    prices = {"price_input": 1000, "price_output": 1000}
+    async with Stub(completion("hello")) as stub, mesh({}, {"gpt": {"base": stub.base, **prices}}, voters=1) as nodes:
+        await until(lambda: nodes[1].models.limits.is_open and nodes[1].variables.freshness == "current")
+        monkeypatch.setattr(FeedFollower, "_apply", apply_later)
+        await nodes[0].models.limits.set("model gpt", Rules(money=1))
+        responses = await asyncio.gather(*(nodes[1].models.ask(call(n)) for n in range(5)))
+        assert ([one.status for one in responses], stub.asked) == ([402] * 5, [])
+
+
 async def test_a_run_does_not_report_that_it_waits_for_the_budget_of_another() -> None:
     async def later(*arguments) -> None:
         await may_respond.wait()
