@@ -257,3 +257,19 @@ def test_signing_in_with_the_token_allows_changes_until_the_node_has_another(clu
     page.get_by_role("button", name="Sign out").click()
     expect(page.get_by_label("API key or token")).to_be_visible()
     assert page.evaluate("sessionStorage.length") == 0
+
+
+def test_an_edit_keeps_large_integers_floats_and_the_order_of_keys(cluster, page):  # noqa: F811
+    from playwright.sync_api import expect
+
+    host, text = cluster.start("host", app=None, arguments=("--page-edits",)), '{"b":1,"10":2.0,"2":9007199254740993}'
+    cluster.meshnode("vars", "register", "rules", "dict", text, "--node", "host")
+    page.goto(f"http://{host.http}/mesh")
+    expect(page.locator("#variables")).to_contain_text(text)
+    page.get_by_role("button", name="Edit rules").click()
+    page.fill("#editor-value", page.input_value("#editor-value").replace(":1,", ":5,"))
+    page.fill("#editor-token", cluster.meshnode("dashboard", "--token", "--node", "host").stdout.split()[-1])
+    page.get_by_role("button", name="Set for all nodes").click()
+    expect(page.locator("#editor")).to_be_hidden()
+    stored = cluster.meshnode("vars", "get", "rules", "--node", "host").stdout
+    assert stored.replace(" ", "").strip() == text.replace(":1,", ":5,")

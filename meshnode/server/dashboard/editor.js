@@ -20,8 +20,9 @@ function grow(field) {
 function openEditor(name) {
   const one = state.variables.find((each) => each.name === name);
   if (!one) return;
-  const field = fieldFor(one), before = plain(one.value);
-  field.value = typeof one.value === "object" ? JSON.stringify(one.value, null, 2) : before;
+  const field = fieldFor(one), before = one.text ?? plain(one.value);
+  // Indent JSON only if the browser's copy of it is exact.
+  field.value = typeof one.value === "object" && plain(one.value) === before ? JSON.stringify(one.value, null, 2) : before;
   // A textarea normalizes line endings: detect edits against the normalized value and restore the endings on save.
   const shown = field.value, ends = /\r\n/.test(before) && !/(?<!\r)\n/.test(before) ? "\r\n" : "\n";
   $("editor-field").replaceChildren(field);

@@ -46,7 +46,7 @@ function drawVariables() {
       const [name, value, allowed, version, changed, edit] = row.children;
       set(row, "title", one.description || null);
       setText(name, one.name);
-      const text = plain(one.value);
+      const text = one.text ?? plain(one.value);
       if (value.displayed !== undefined && value.displayed !== text) {
         row.classList.remove("fresh");
         void row.offsetWidth; // force a reflow to restart the animation

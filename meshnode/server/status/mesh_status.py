@@ -56,6 +56,7 @@ ITEMS_PER_S = 1_000  # members or endpoints encoded per second; any change re-en
 MAX_RUNS = 200
 MAX_CHANGES = 50
 MAX_VARIABLES = 500
+_EXACT_TYPES = ("int", "dict", "list")
 MAX_ENDPOINTS = 500
 MAX_VIEWERS = 64
 
@@ -202,7 +203,10 @@ class LiveMeshStatus:
         return members
 
     def _put_variables(self) -> None:
-        self._put("variables", self._node.variables.describe()[:MAX_VARIABLES])
+        """Add `text` where a browser's JSON parser would change a value: it rounds integers, and reorders keys."""
+        shown = self._node.variables.describe()[:MAX_VARIABLES]
+        texts = ({"text": to_json(one["value"]).decode()} if one["type"] in _EXACT_TYPES else {} for one in shown)
+        self._put("variables", [one | text for one, text in zip(shown, texts, strict=True)])
         self._put("changes", list(self._changes))
 
     def _put_shared(self) -> None:
