@@ -118,12 +118,13 @@ class QuotaLease:
 class BudgetLease:
     """This node's budget lease for one period. Invariant: spent + reserved <= min(held, checkpointed)."""
 
-    __slots__ = ("checkpointed", "held", "period", "reported", "reserved", "spent")
+    __slots__ = ("checkpointed", "held", "inherited", "period", "reported", "reserved", "spent")
 
     def __init__(self, period: int, spent: int = 0) -> None:
         self.period = period
         self.spent = self.held = self.reported = self.checkpointed = spent
         self.reserved = 0
+        self.inherited = 0  # the part of `spent` that only the ledger knew of
 
 
 class AccountLeases:

@@ -383,12 +383,19 @@ class LimitService:
             checkpoints=self._checkpoint,
             before=spent,
             can_grant=self._can_grant,
+            leased=self._leased,
         )
         shares.overtake(*requested)
         return shares
 
     def _can_grant(self, account: str, kind: Kind, need: int, ahead_s: float) -> bool:
         return self.ledger.can_grant(self._mesh.state.machine.log_ms + int(ahead_s * 1000), account, kind, need)
+
+    def _leased(self, account: str, number: int, epoch: int) -> int:
+        known = self.ledger.get(account)
+        period = None if known is None else known.periods.get(number)
+        lease = None if period is None else period.purses.get(self._node_id)
+        return lease.held if lease is not None and lease.life == epoch else 0
 
     def _on_tickets(self, request: Tickets, caller: Caller) -> None:
         if self._shares is not None:

@@ -58,8 +58,8 @@ _NOTHING: frozenset[str] = frozenset()
 class CheckpointStore(Protocol):
     """Storage for an upper bound on a node's spending. Writes must survive a process crash."""
 
-    def keep(self, account: str, period: int, money: int) -> bool:
-        """Record the upper bound for an account and period. Return False if the write fails."""
+    def keep(self, account: str, period: int, money: int, inherited: int = 0) -> bool:
+        """Record the upper bound for an account and period, and its part from earlier. False if the write fails."""
         ...
 
     def drop(self, account: str) -> None:
@@ -73,6 +73,7 @@ class Shares:
     The epoch must exceed that of the node's earlier processes, unless it resumes the last one. In that case
     `before` is the spending in `checkpoints`, by account and period. longest_call_s: maximum request duration.
     can_grant: whether the ledger would grant (account, kind, amount), the given seconds after its latest entry.
+    leased: what the ledger has leased to this node for (account, period, epoch).
     """
 
     def __init__(
@@ -86,9 +87,11 @@ class Shares:
         checkpoints: CheckpointStore | None = None,
         before: Mapping[tuple[str, int], int] | None = None,
         can_grant: Callable[[str, Kind, int, float], bool] = lambda *_: True,
+        leased: Callable[[str, int, int], int] = lambda *_: 0,
     ) -> None:
         self.turns = TicketQueue(node)
         self._can_grant = can_grant
+        self._leased = leased
         self.waiting: dict[Charge, None] = {}
         self.due_s = math.inf  # when to call `next_take`
         self.longest_call_s = longest_call_s
@@ -332,7 +335,7 @@ class Shares:
             if charge.least <= rules.tokens < charge.tokens and rules.tokens:
                 charge.tokens = rules.tokens
             share = self._leases(account)
-            lacking = share.lacks(now_s, rules, charge, self._period(account, rules.per) if rules.money else 0)
+            lacking = share.lacks(now_s, rules, charge, self._open_period(share, rules))
             if lacking is not None and (lacks is None or (lacks[1] in WINDOWED and lacking not in WINDOWED)):
                 lacks = account, lacking
             found.append((share, rules))
@@ -357,12 +360,23 @@ class Shares:
         charge.lacks = None
         return True
 
+    def _open_period(self, share: AccountLeases, rules: Rules) -> int:
+        """Return the current period of an account's budget, or 0 without one.
+
+        A node forgets its spending when a limit is removed, and a restore can bring that limit back. What the ledger
+        then shows as leased to this node counts as spent, or the node would spend it a second time.
+        """
+        period = self._period(share.account, rules.per) if rules.money else 0
+        if rules.money and period not in share.budgets and (held := self._leased(share.account, period, self._epoch)):
+            share.budget_for(period, held).inherited = held
+        return period
+
     def _checkpoint(self, share: AccountLeases, budget: BudgetLease) -> None:
         """Checkpoint a new upper bound on spending."""
         covered = budget.spent + budget.reserved
         budget.checkpointed = covered + max(0, budget.held - covered) // _CHECKPOINT_STEPS
         if self._checkpoints is not None and not self._checkpoints.keep(
-            share.account, budget.period, budget.checkpointed
+            share.account, budget.period, budget.checkpointed, budget.inherited
         ):
             # The stored bound is now too low to trust: start a new epoch and forfeit the old leases.
             self._checkpoints = None
@@ -440,8 +454,8 @@ class Shares:
     def _lacks_only_quota(self, now_s: float, charge: Charge) -> bool:
         for account in charge.accounts:
             if (rules := self._rules(account)) is not None:
-                period = self._period(account, rules.per) if rules.money else 0
-                if self._leases(account).lacks(now_s, rules, charge, period) in ("parallel", "money"):
+                share = self._leases(account)
+                if share.lacks(now_s, rules, charge, self._open_period(share, rules)) in ("parallel", "money"):
                     return False
         return True
 

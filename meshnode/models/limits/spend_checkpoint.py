@@ -72,16 +72,19 @@ class SpendCheckpoint:
             if self._write(*(("INSERT OR IGNORE INTO paid_by VALUES (?, ?)", *pair) for pair in pairs)):
                 self._linked.add(run_id)
 
-    def keep(self, account: str, period: int, money: int) -> bool:
-        """Record the upper bound for an account and period. Return False if the write fails."""
+    def keep(self, account: str, period: int, money: int, inherited: int = 0) -> bool:
+        """Record the upper bound for an account and period. Return False if the write fails.
+
+        inherited: the part of it that was spent before the first call, and is not that of an interrupted request.
+        """
         if not self._database.is_persistent:
             return True
         if (account, period) not in self._begun and account not in self._excluded:
             self._write_spent()
             self._begun.add((account, period))
             scope, name = _scope_and_name(account)
-            begin = f"INSERT OR IGNORE INTO noted SELECT ?2, ?3, ({_total_spend_sql(scope, name)})"
-            self._write((begin, name, account, period))
+            begin = f"INSERT OR IGNORE INTO noted SELECT ?2, ?3, ({_total_spend_sql(scope, name)}) - ?4"
+            self._write((begin, name, account, period, inherited))
         return self._write(("INSERT OR REPLACE INTO held VALUES (?, ?, ?)", account, period, money))
 
     def drop(self, account: str) -> None:

@@ -133,3 +133,26 @@ for number in range(20):
     server("submit --folder project --name short --budget-usd 0.00003 job.py")
     wait_until(lambda: server.json("runs status short")["status"] not in ("queued", "running"), "the job to stop")
     assert server.json("runs status short")["status"] == "paused"
+
+
+def test_a_restored_budget_is_not_spent_again_because_its_job_has_ended_since(machines, vendor):
+    server, *_ = machines
+    server.environment |= {"OPENAI_BASE_URL": vendor, "OPENAI_API_KEY": "none"}
+    server(f"up --accept-apps --provider openai {server.flags}")
+    (server.home / "project").mkdir()
+    (server.home / "project/job.py").write_text(f"{ASK}\nfor n in range(999): ask(f'question {{n}}', 'gpt-4o-mini')")
+
+    def paused():
+        return (status := server.json("runs status job"))["status"] == "paused" and status
+
+    server("submit --folder project --name job --budget-usd 0.0002 job.py")
+    wait_until(paused, "the pause")
+    server("backup paused")
+    server("runs cancel job")
+    wait_until(lambda: not server.json("models limit")["limits"], "the removal of its budget")
+    for command in ("down", "restore paused", "up", "runs resume job --budget-usd 0.0003"):
+        server(command)
+    status = wait_until(paused, "the second pause")
+    assert 0.0002 < status["spent_usd"] <= 0.0003
+    server("restart")
+    assert wait_until(paused, "the restart")["unconfirmed_usd"] == status["unconfirmed_usd"]

@@ -31,7 +31,7 @@ class Disk:
         self.life = 0
         self.held: dict[tuple[str, int], int] = {}
 
-    def keep(self, account: str, period: int, money: int) -> bool:
+    def keep(self, account: str, period: int, money: int, inherited: int = 0) -> bool:
         self.held[account, period] = money
         return True
 
