@@ -209,7 +209,10 @@ class Jobs:
             if at not in found and (run_id := unused.pop(_command_key(member, exported), None)) is not None:
                 found[at] = run_id
         if not found:
-            raise InvalidInput(f"no job of {name} has the values or the command of a member; leave out --reuse")
+            raise InvalidInput(
+                f"no job of {name} has the values or the command of a member, with the same --env and --input; a run "
+                "of `exec` never does; leave out --reuse"
+            )
         return found
 
     def _placement_for(self, request: JobRequest) -> tuple[Placement, KeyRing]:

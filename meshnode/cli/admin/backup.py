@@ -168,6 +168,7 @@ def _describe(contents: Contents) -> dict[str, Any]:
     ]
     if active := sum(record.status in ACTIVE for record in machine.runs):
         warnings.append(f"runs and jobs that were in progress will continue from the backup: {active}")
+        warnings.append("start the other hosts before this one, so that jobs can replay the responses recorded since")
     return {
         "mesh_id": header.mesh_id,
         "created": header.created,

@@ -28,7 +28,7 @@ def test_a_dict_is_shown_and_edited_as_json(cluster, page, complaints):  # noqa:
     node = cluster.start("node-1", arguments=("--page-edits",))
     assert cluster.meshnode("vars", "register", "routes", "dict", '{"b": 1.0, "2": "<i>"}').returncode == 0
     open_dashboard(page, node)
-    expect(value_of(page, "routes")).to_have_text('{"2":"<i>","b":1}')
+    expect(value_of(page, "routes")).to_have_text('{"b":1.0,"2":"<i>"}')
     page.get_by_role("button", name="Edit routes").click()
     page.fill("#editor-value", '{\n"b": [true]\n}')
     page.fill("#editor-token", cluster.meshnode("page", "--token").stdout.split()[-1])
