@@ -9,6 +9,7 @@ from typing import Any
 ROUTINE = frozenset(
     {
         "cancelled",  # the caller gave up during a transfer
+        "handshake",  # a connection that never carried a message, such as a joining node's port check
         "late",  # a response to a caller that no longer waits
         "retired_session",  # from a peer's process before its restart
         "superseded",  # replaced by a newer live value
