@@ -315,9 +315,8 @@ def _print(result: dict[str, Any], worst: list[Row], predicted: list[str]) -> No
     for node, why in result.get("unable", {}).items():
         print_line(f"{node} could not run it: {why}")
     if worst:
-        print_line(
-            "the worst rows" + ("; for all rows, run `meshnode runs show last --rows`" if "run" in result else "")
-        )
+        hint = f"; for all rows, run `meshnode runs show {result['run']} --rows`" if "run" in result else ""
+        print_line(f"the worst rows{hint}")
         print_rows(worst, as_json=False, predicted=predicted)
         _warn_type_mismatch(worst)
 

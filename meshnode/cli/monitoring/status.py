@@ -66,7 +66,9 @@ def members(releases: bool, node: MeshConnection, as_json: bool) -> None:
 def status(host: str | None, node: MeshConnection, as_json: bool) -> None:
     """Show the leader, the voters and each channel's traffic.
 
-    This is one node's view. --json adds the counters of its log, and every reason for a dropped message.
+    This is one node's view. A steady host is one that is expected to stay up, unlike a laptop. `outdated` lists the
+    voters with an earlier release, and `links` counts connections, which open on first use. --json adds the counters of
+    the log, and every reason for a dropped message.
     """
     found = _report_of(node, host, "status")
     if as_json:

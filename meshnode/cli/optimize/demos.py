@@ -37,7 +37,9 @@ def demos() -> None:
 @data_argument
 @columns_option
 @click.option("-k", "k", type=click.IntRange(1), default=8, help="How many demos to choose [8].")
-@click.option("--metric", "metrics", multiple=True, help="The metric that scores predictions [exact].")
+@click.option(
+    "--metric", "metrics", multiple=True, help="The metric [exact]. It compares `answer`, or FIELD with exact@FIELD."
+)
 @click.option("--deadline", "deadline_s", metavar="S", type=float, help="The time limit in seconds [none].")
 @budget_option(description="Pause once the selection has spent this much on models.")
 @click.option("--random-seed", "seed", metavar="N", type=int, help="The seed of all random choices [0].")
@@ -86,6 +88,8 @@ def select(
     options = {name: value for name, value in settings.items() if value is not None}  # earlier releases know fewer
     given = precheck_files(data, columns, metric)
     check_outputs({"--out": out}, given.paths)
+    if given.warning:
+        print_status(f"warning: {given.warning}")
     examples = [plain(one) for one in given.examples]
     train = list(sampled(examples, options.get("seed", 0)))
     if len(train) < len(examples):
@@ -101,24 +105,22 @@ def select(
     if dry_run:
         if not estimate:
             raise UnknownMethod(f"no node can run {program!r}; see `meshnode programs`")
-        with given.in_use():
-            if as_json:
-                print_json(estimate)
+        if as_json:
+            print_json(estimate)
         return
     submission = {"metric": metric, "select": options}
     if detach or node.app is not None:
         reserve_stdout()
     if node.app is None and "budget_usd" in options:
         program_client(node).warn_of_budget_gaps(program)
-    with given.in_use():
-        if detach:
-            client = program_client(node, detach=True)
-            submit_detached(program, train, [submission], node=node, client=client, as_json=as_json, notify=notify)
-            return
-        if node.app is not None:
-            found = _wait(program_client(node, detach=True).submit(program, train, submission), node, as_json)
-        else:
-            found = _select_attached({"program": program, "train": train, "metric": metric, **options}, node)
+    if detach:
+        client = program_client(node, detach=True)
+        submit_detached(program, train, [submission], node=node, client=client, as_json=as_json, notify=notify)
+        return
+    if node.app is not None:
+        found = _wait(program_client(node, detach=True).submit(program, train, submission), node, as_json)
+    else:
+        found = _select_attached({"program": program, "train": train, "metric": metric, **options}, node)
     report_selection(found, out, as_json=as_json)
     if not any(found["scores"]) and given.warning is None:
         print_status(
