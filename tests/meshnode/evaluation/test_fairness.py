@@ -11,8 +11,17 @@ from tests.support.waiting import until
 
 
 @pytest.mark.parametrize("large_runs", [1, 3])
-async def test_small_run_gets_its_share_behind_large_ones(large_runs):
-    app, finished = meshnode.App(), []
+async def test_small_run_gets_its_share_behind_large_ones(large_runs, monkeypatch):
+    app, finished, small_has_begun = meshnode.App(), [], asyncio.Event()
+
+    def count_from_the_first_small_task(task, *arguments):
+        """The time that a run takes to prepare depends on the machine, and is no wait for a worker."""
+        if b"small" in task.inputs and not small_has_begun.is_set():
+            small_has_begun.set()
+            finished.clear()
+        return may_queue(task, *arguments)
+
+    monkeypatch.setattr("meshnode.workers.pool.may_queue", count_from_the_first_small_task)
 
     @app.program("label")
     def label():
@@ -25,19 +34,19 @@ async def test_small_run_gets_its_share_behind_large_ones(large_runs):
     async with meshnode.Node(meshnode.Config(port=0, http=False, workers=0, worker_threads=8), app=app) as node:
 
         def submit(name, rows):
-            return asyncio.create_task(
-                node.evaluate("label", [{"answer": "x"}] * rows, keep=False, on_row=lambda _: finished.append(name))
-            )
+            examples = [{"text": str(name), "answer": "x"}] * rows
+            evaluation = node.evaluate("label", examples, keep=False, on_row=lambda _: finished.append(name))
+            return asyncio.create_task(evaluation)
 
         large = [submit(number, 100_000) for number in range(large_runs)]
         try:
             await until(lambda: len(finished) > 100)
-            finished.clear()
             assert (await submit("small", 50)).score == 100
         finally:
             for task in large:
                 task.cancel()
             await asyncio.wait(large)
+    assert small_has_begun.is_set()
     assert finished.index("small") < 100
     assert len(finished) < 2 * 50 * (large_runs + 1)
 
