@@ -28,7 +28,9 @@ async def collect_later_responses(mesh: Mesh, record: RunRecord, writer: CopyWri
         return
     peers = (one for one in alive_peers(mesh) if one != mesh.me.node_id)
     first_pages = await request_all(mesh, peers, ReadCopy(record.run_id, "rows"), timeout_s=READ_S)
-    held = await _indexes(writer, record.run_id) if first_pages.replies else set()
+    if not first_pages.replies:
+        return
+    held = {one.index for one in await writer.store.call(lambda store: store.load_scores(record.run_id))}
     for peer, first in first_pages.replies.items():
         page = first
         while page.last is not None:
@@ -40,11 +42,3 @@ async def collect_later_responses(mesh: Mesh, record: RunRecord, writer: CopyWri
             except MeshError as error:
                 log.warning("cannot read the later responses of a restored job", run=record.run_id, error=str(error))
                 break
-
-
-async def _indexes(writer: CopyWriter, run_id: str) -> set[int]:
-    found, after = set[int](), -1
-    while (page := await writer.store.read(run_id, "rows", after)).last is not None:
-        found.update(one.index for one in page.rows)
-        after = page.last
-    return found
