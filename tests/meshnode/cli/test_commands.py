@@ -117,9 +117,17 @@ async def test_status_and_programs_print_the_node_response(meshnode: CommandLine
     assert status.json == node.status()
     status = (await meshnode.run("status")).out
     assert re.search(r"inference +7 +0 +0 +1 +3 ", status), "responses that came late are no loss"
-    assert "next_index" not in status
     programs = await meshnode.run("programs", "--json")
     assert programs.json == [{"name": "qa", "nodes": ["node-a"]}]
+
+
+async def test_status_shows_a_failed_log_but_not_its_counters(meshnode, node, monkeypatch):
+    reported = node.status() | {"log": {"next_index": 13, "largest_batch": 2, "failed": "disk full"}}
+    monkeypatch.setattr(node, "status", lambda: reported)
+    status = (await meshnode.run("status")).out
+    assert "cannot be written: disk full" in status
+    assert "next_index" not in status
+    assert "largest_batch" not in status
 
 
 async def test_health_exits_1_for_an_unhealthy_component(meshnode: CommandLine, node: StandIn) -> None:
