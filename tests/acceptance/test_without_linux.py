@@ -10,11 +10,10 @@ import subprocess
 import sys
 from pathlib import Path
 
-import psutil
 import pytest
 
 from tests.e2e.conftest import ROOT
-from tests.support.waiting import wait_until
+from tests.support.waiting import has_ended, wait_until
 
 APP = """
 import os, pathlib, meshnode
@@ -27,13 +26,6 @@ def qa():
     pathlib.Path("worker.pid").write_text(str(os.getpid()))
     return lambda inputs, session=None: {"answer": inputs["question"].upper()}
 """
-
-
-def has_ended(pid: int) -> bool:
-    try:
-        return bool(psutil.Process(pid).status() == psutil.STATUS_ZOMBIE)
-    except psutil.NoSuchProcess:
-        return True
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="removes facilities of Linux")

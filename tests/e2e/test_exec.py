@@ -14,10 +14,10 @@ import time
 from contextlib import ExitStack
 from pathlib import Path
 
-import psutil
 import pytest
 
 from tests.support.ports import free_base
+from tests.support.waiting import has_ended, wait_until
 
 KEY = "my-own-key-7f3a9c1b"
 ASK = """
@@ -251,11 +251,11 @@ with ThreadPoolExecutor() as pool:
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGKILL])
 def test_a_signal_ends_the_command_and_then_meshnode(user, number):
     process = user.start("meshnode exec -- sh -c 'echo $$; exec sleep 100'")
-    command = psutil.Process(int(process.stdout.readline()))
+    pid = int(process.stdout.readline())
     process.send_signal(number)
     assert "Traceback" not in process.communicate(timeout=60)[1]
     assert process.returncode == -number
-    assert not command.is_running() or command.status() == psutil.STATUS_ZOMBIE
+    wait_until(lambda: has_ended(pid), "the end of the command", within_s=30)
 
 
 @pytest.mark.slow

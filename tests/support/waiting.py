@@ -8,6 +8,8 @@ import time
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
+import psutil
+
 # Both are reached on failure only.
 TURNS_S = 90.0  # timeout for in-process conditions
 PROCESSES_S = 200.0  # timeout for subprocesses on a busy machine
@@ -37,6 +39,14 @@ def wait_until(condition: Callable[[], Any], what: str = "a condition", within_s
             if value := condition():
                 return value
         time.sleep(_pause(started, what, within_s, 0.01))
+
+
+def has_ended(pid: int) -> bool:
+    """Return whether a process is gone or a zombie. Wait for this: its pipes close a moment earlier."""
+    try:
+        return bool(psutil.Process(pid).status() == psutil.STATUS_ZOMBIE)
+    except psutil.NoSuchProcess:
+        return True
 
 
 def have_voters(statuses: Iterable[Mapping[str, Any]], count: int) -> bool:

@@ -29,20 +29,13 @@ from meshnode.workers.process_host import ProcessHost
 from meshnode.workers.protocol import Hello, Stuck, encode
 from tests.meshnode.workers.conftest import LIMITS, answer, task
 from tests.meshnode.workers.crowd import app
-from tests.support.waiting import until
+from tests.support.waiting import has_ended, until
 
 ROOT = Path(__file__).parents[3]
 
 
 def pids(pool: WorkerPool) -> list[int]:
     return [worker["pid"] for worker in pool.statistics()["workers"]]
-
-
-def is_alive(pid: int) -> bool:
-    try:
-        return psutil.Process(pid).status() != psutil.STATUS_ZOMBIE
-    except psutil.NoSuchProcess:
-        return False
 
 
 @asynccontextmanager
@@ -183,7 +176,7 @@ async def test_forked_children_die_with_the_worker(processes: WorkerPool, tmp_pa
     if parent:
         running.cancel()
         os.kill(parent[0], signal.SIGKILL)
-    await until(lambda: not is_alive(child))
+    await until(lambda: has_ended(child))
     running.cancel()
 
 
@@ -196,11 +189,11 @@ async def test_detached_children_die_with_the_worker(tmp_path: Path, monkeypatch
     async with own_pool(text, tmp_path, monkeypatch) as pool:
         await pool.start()
         browser, other = [answer(await pool.run(task("browse"))) for _ in range(2)]
-        assert is_alive(browser)
+        assert not has_ended(browser)
         os.kill(pids(pool)[0], signal.SIGKILL)
-        await until(lambda: not is_alive(browser) and not is_alive(other))
+        await until(lambda: has_ended(browser) and has_ended(other))
         last = answer(await pool.run(task("browse")))
-    assert not is_alive(last), "closing ends them, too"
+    await until(lambda: has_ended(last))  # closing ends them, too
 
 
 async def test_new_workers_come_up_after_the_temporary_folder_was_cleaned(
@@ -219,7 +212,7 @@ async def test_forked_copy_exits_without_replying(processes: WorkerPool, tmp_pat
     path = tmp_path / "pid"
     result = unpack((await processes.run(task("misbehave", how="fork_and_return", path=str(path)))).prediction)
     child = int(await until(lambda: is_written(path)))
-    await until(lambda: not is_alive(child))
+    await until(lambda: has_ended(child))
     assert result["pid"] in pids(processes)
     assert processes.statistics()["done"] == 1
 
@@ -251,11 +244,11 @@ async def test_workers_and_what_they_forked_die_with_a_killed_node(tmp_path: Pat
     node = subprocess.Popen([sys.executable, "-c", script], cwd=ROOT)  # noqa: ASYNC220 - it must be killed, not awaited
     try:
         family = [int(pid) for pid in (await until(lambda: is_written(tmp_path / "pids"))).split()]
-        assert all(map(is_alive, family))
+        assert not any(map(has_ended, family))
     finally:
         node.kill()
         node.wait()
-    await until(lambda: not any(map(is_alive, family)))
+    await until(lambda: all(map(has_ended, family)))
 
 
 def is_written(path: Path) -> str:
