@@ -5,7 +5,7 @@ import math
 import re
 import time
 from collections import defaultdict
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from meshnode.errors import MeshError
 from tests.acceptance.runs.project import script
@@ -91,7 +91,16 @@ def charges_of(world, run):
 def _faults_of(world, run):
     """Return the faults that happened while a run was spending."""
     last_at = max((one.at for one in charges_of(world, run)), default=math.inf) + DURABLE_S
-    return [one for one in world.faults if one.run in (None, run) and one.at < last_at and run.submitted_at < one.until]
+    faults = (_backdated(world, one) if one.kind in KILLS else one for one in world.faults)
+    return [one for one in faults if one.run in (None, run) and one.at < last_at and run.submitted_at < one.until]
+
+
+def _backdated(world, kill):
+    """Return a kill as the node experienced it: one that is killed as it thaws has done nothing since it froze."""
+    for one in reversed(world.faults):
+        if one.kind == "freeze" and kill.node in (None, one.node) and one.at < kill.at < one.until + DURABLE_S:
+            kill = replace(kill, at=one.at)
+    return kill
 
 
 def _report(world, node):

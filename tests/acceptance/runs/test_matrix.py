@@ -5,11 +5,14 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from itertools import cycle
 
+import psutil
 import pytest
 
 from tests.acceptance.runs import checker
+from tests.acceptance.runs.project.script import EXAMPLES
 from tests.acceptance.runs.vendor import Charge
 from tests.acceptance.runs.world import AMPLE_CENTS, Workload, running_world, workloads_of
+from tests.support.internals import process_id
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.timeout(600)
@@ -83,6 +86,17 @@ def test_one_node_restarts(world):
 
 def test_all_nodes_restart(world):
     start_all(world, AMPLE_CENTS)
+    world.restart_all()
+    finish(world)
+
+
+def test_nodes_freeze_after_a_last_request_and_are_killed(world):
+    run = world.submit(world.cluster.names[0], Workload("job", "requests"), AMPLE_CENTS)
+    wait_until(lambda: len(checker.charges_of(world, run)) == EXAMPLES, "the last request")
+    with world.fault("freeze"):  # before they release the unused part of their leases
+        for node in world.cluster.names:
+            psutil.Process(process_id(world.cluster, node)).suspend()
+        time.sleep(checker.DURABLE_S + 1)
     world.restart_all()
     finish(world)
 

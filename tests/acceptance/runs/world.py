@@ -97,12 +97,13 @@ class Run:
 
 @dataclass
 class Fault:
-    """A period in which something was broken, or a run was being stopped. run: the only one that it affects."""
+    """A period in which something was broken, or a run was being stopped. run, node: the only one that it affects."""
 
     kind: str
     at: float
     until: float = math.inf
     run: Run | None = None
+    node: str | None = None
 
 
 class World:
@@ -123,12 +124,12 @@ class World:
         print(f"{time.monotonic():.1f} {datetime.now(UTC):%T}", " ".join(map(str, words))[:300], flush=True)
 
     @contextmanager
-    def fault(self, kind, *where):
-        self.faults.append(fault := Fault(kind, time.monotonic()))
-        self.note("fault:", kind, *where)
+    def fault(self, kind, node=None, *details):
+        self.faults.append(fault := Fault(kind, time.monotonic(), node=node))
+        self.note("fault:", kind, node or "", *details)
         yield
         fault.until = time.monotonic()
-        self.note("healed:", kind, *where)
+        self.note("healed:", kind, node or "", *details)
 
     def read(self, node, path):
         """Return the body of a GET. Raises the node's error."""
