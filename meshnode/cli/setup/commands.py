@@ -217,9 +217,7 @@ def down(leave: bool, force: bool, as_json: bool) -> None:
     node = serving_node(saved)
     if leave and node is None and not force:
         refuse_if_runs_are_stored(saved.mesh_id)
-    left = retire(node, force=force) if leave and node is not None else {}
-    is_last = node is not None and left.get("voters_down") == [node.name]
-    remaining = "the mesh has no voter" if is_last else left.get("durability")
+    remaining = retire(node, force=force).get("durability") if leave and node is not None else None
     was_running = stop_node(saved, service) or node is not None
     archive = saved.archive(time.strftime("left-%Y%m%d-%H%M%S")) if leave else None
     if as_json:
