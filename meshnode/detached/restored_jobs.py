@@ -11,7 +11,7 @@ from consensus.machines.runs import RunRecord
 from meshnode.core.fan_out import alive_peers, request_all
 from meshnode.detached.copy_writer import CopyWriter
 from meshnode.detached.messages import ReadCopy
-from meshnode.errors import MeshError
+from meshnode.errors import MeshError, MeshTimeout, Unreachable
 from meshnode.evaluation.request_rows import KIND as JOB
 from meshnode.mesh import Mesh
 from meshnode.storage.copies import RUN_EPOCH_GAP, Delta
@@ -28,6 +28,9 @@ async def collect_later_responses(mesh: Mesh, record: RunRecord, writer: CopyWri
         return
     peers = (one for one in alive_peers(mesh) if one != mesh.me.node_id)
     first_pages = await request_all(mesh, peers, ReadCopy(record.run_id, "rows"), timeout_s=READ_S)
+    for error in first_pages.errors.values():
+        if isinstance(error, MeshTimeout | Unreachable):  # other errors mean that the peer has no copy
+            _warn(record, error)
     if not first_pages.replies:
         return
     held = {one.index for one in await writer.store.call(lambda store: store.load_scores(record.run_id))}
@@ -40,5 +43,9 @@ async def collect_later_responses(mesh: Mesh, record: RunRecord, writer: CopyWri
             try:
                 page = await mesh.request(peer, ReadCopy(record.run_id, "rows", page.last), timeout_s=READ_S)
             except MeshError as error:
-                log.warning("cannot read the later responses of a restored job", run=record.run_id, error=str(error))
+                _warn(record, error)
                 break
+
+
+def _warn(record: RunRecord, error: MeshError) -> None:
+    log.warning("cannot read the later responses of a restored job", run=record.run_id, error=str(error))
