@@ -111,6 +111,25 @@ def test_machines_join_restart_rotate_the_key_and_leave(machines: list[Machine])
         wait_until(lambda home=machine.home: not processes_with("HOME", str(home)), "its processes to end")
 
 
+def test_the_only_voter_says_how_to_return_until_it_is_the_last_node(machines: list[Machine]) -> None:
+    server, box, _ = machines
+    server(f"up {server.flags}")
+    box(f"join {server.json('invite')['token']} --voter never {box.flags}")
+    box("vars register x int 1")
+    output = server("down --leave")
+    assert "server keeps its vote" in output
+    assert "you can delete" not in output
+    move, start = output.rpartition("run: ")[2].split(" && meshnode ")
+    subprocess.run(["sh", "-c", move], check=True)
+    server(start)
+    box("vars set x 2")
+    assert "you can delete" in box("down --leave")
+    wait_until(lambda: server.alive() == ["server"], "the box to leave")
+    output = server("down --leave")
+    assert "server was the only voter and the last running node" in output
+    assert "you can delete" in output
+
+
 ASK = """
 import json, os, urllib.request as web
 body = json.dumps({"model": "tiny", "messages": [{"role": "user", "content": "hello"}]}).encode()

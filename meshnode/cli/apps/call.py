@@ -17,8 +17,6 @@ from meshnode.core.host.node_registry import LocalNode, process_start, running
 from meshnode.core.text.parse_values import json_or_text
 from meshnode.errors import InvalidInput, MeshError, MeshTimeout, RemoteError
 
-_RETIRE_ADVICE = "a voter can retire only while the mesh has a leader and another node with a data directory"
-
 
 @click.command(cls=DashValueCommand)
 @click.argument("method")
@@ -77,22 +75,19 @@ def leave(force: bool, node: MeshConnection, as_json: bool) -> None:
     started = found.pid and process_start(found.pid)
     settings = get(found, "/config")["values"]
     limit_s = 30.0 + max(settings.get("drain_timeout_s", 0.0), settings.get("leave_timeout_s", 0.0))
-    leaving = retire(found, force=force)
-    remaining = {key: leaving[key] for key in ("durability", "failure_tolerance", "voters_down") if key in leaving}
-    if leaving.get("durability") and not as_json:  # print now: in a container, this command ends with the node
-        print_status(f"without {leaving['leaving']}, {leaving['durability']}")
-        if leaving["failure_tolerance"] < 0:
-            print_status(f"to resume writes, start {', '.join(leaving['voters_down'])} again; {_RETIRE_ADVICE}")
+    departure = retire(found, force=force)
+    if not as_json:  # print now: in a container, this command ends with the node
+        departure.report()
     # Wait for a local node to exit, so that the next command can reuse its ports and data directory.
     deadline = time.monotonic() + limit_s
     while found.pid and started and process_start(found.pid) == started:
         if time.monotonic() > deadline:
-            raise MeshTimeout(f"{leaving['leaving']} (pid {found.pid}) has not left after {limit_s:g} s; see its log")
+            raise MeshTimeout(f"{departure.name} (pid {found.pid}) has not left after {limit_s:g} s; see its log")
         time.sleep(0.02)
     if as_json:
-        print_json({"left": leaving["leaving"], **remaining})
+        print_json({"left": departure.name, **departure.remaining})
     else:
-        print_status(f"{leaving['leaving']} has left")
+        print_status(f"{departure.name} has {'stopped' if departure.keeps_vote else 'left'}")
 
 
 def _route(node: MeshConnection, host: str | None, method: str) -> tuple[LocalNode, str | None]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shlex
 import time
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, replace
@@ -217,20 +218,26 @@ def down(leave: bool, force: bool, as_json: bool) -> None:
     node = serving_node(saved)
     if leave and node is None and not force:
         refuse_if_runs_are_stored(saved.mesh_id)
-    remaining = retire(node, force=force).get("durability") if leave and node is not None else None
+    departure = retire(node, force=force) if leave and node is not None else None
     was_running = stop_node(saved, service) or node is not None
     archive = saved.archive(time.strftime("left-%Y%m%d-%H%M%S")) if leave else None
+    keeps_vote = departure is not None and departure.keeps_vote
     if as_json:
-        print_json({"stopped": was_running, "archive": archive and str(archive)})
+        outcome = {"stopped": was_running, "archive": archive and str(archive)}
+        print_json(outcome | {"keeps_vote": True} if keeps_vote else outcome)
     elif archive is None:
         print_status(f"the node {'has stopped' if was_running else 'was not running'}; `meshnode up` starts it again")
     else:
         could_vote = saved.settings.get("role") != "client"
-        if could_vote and remaining:
-            print_status(f"without this node, {remaining}")
-        elif could_vote and node is None:
+        if could_vote and departure is not None:
+            departure.report()
+        elif could_vote:
             print_status("the node was not running, so if it had a vote, run `meshnode raft remove` on another machine")
-        print_status(f"this machine has left the mesh; its key and data are in {archive}, which you can delete")
+        if keeps_vote:
+            undo = f"mv {shlex.quote(str(archive))}/* {shlex.quote(str(saved.directory))} && meshnode up"
+            print_status(f"the mesh still needs the key and data in {archive}; to start this node again, run: {undo}")
+        else:
+            print_status(f"this machine has left the mesh; its key and data are in {archive}, which you can delete")
 
 
 @dataclass(frozen=True)

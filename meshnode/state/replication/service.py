@@ -282,8 +282,7 @@ class Replication:
     def tolerance_without_me(self) -> dict[str, Any]:
         """Return the failure tolerance that remains once this node is offline."""
         voters = self._directory.replicas.voters  # unlike this node's log, it includes its removal
-        found = describe_tolerance(self._directory.diagnosis.members(voters), voters, me := {self._mesh.me.node_id})
-        return found | {"durability": "the mesh has no voter"} if set(voters) == me else found
+        return describe_tolerance(self._directory.diagnosis.members(voters), voters, {self._mesh.me.node_id})
 
     def missing_voters(self) -> str | None:
         """Say which nodes the mesh waits for, or return None if it has a leader or can elect one."""

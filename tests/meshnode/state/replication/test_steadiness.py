@@ -108,4 +108,3 @@ async def test_the_last_voter_reports_that_it_could_not_retire(nodes: Nodes, tmp
     await sees_voters(await nodes.start("diskless"), 1)
     remaining = await server.leave()
     assert (remaining["failure_tolerance"], remaining["voters_down"]) == (-1, ["server"])
-    assert remaining["durability"] == "the mesh has no voter"
