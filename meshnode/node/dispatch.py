@@ -27,7 +27,7 @@ from meshnode.node.admission import INTERNAL_PREFIX
 from meshnode.node.coordination_calls import CoordinationCalls
 from meshnode.node.user_handlers import PLAIN_TYPES, UserHandler, UserHandlers
 from meshnode.node.user_handlers import Context as Context
-from meshnode.recovery import Category, category_of
+from meshnode.recovery import Category, Reason, category_of
 
 OURS = INTERNAL_PREFIX
 OBSERVING = "mesh.observe."
@@ -253,7 +253,8 @@ class Dispatch:
 
     def _fault(self, error: BaseException) -> FaultError:
         """Count an exception and convert it to an error response."""
-        self.failures[category_of(error)] += 1
+        if not (isinstance(error, MeshError) and error.reason == Reason.NO_COPY):  # which is routine, and no disk error
+            self.failures[category_of(error)] += 1
         return FaultError(redacted_fault(error))
 
     def _encode_result(self, answer: Any) -> Reply:

@@ -23,6 +23,7 @@ from meshnode.cluster.membership.release_info import ReleaseInfo
 from meshnode.core.host.node_registry import LocalNode
 from meshnode.detached import inputs, ownership, redundancy
 from meshnode.detached.api import RunHandle
+from meshnode.detached.messages import ReadCopy
 from meshnode.errors import InvalidInput, MeshError, MeshTimeout, StorageError, TooLarge, UnknownMethod
 from meshnode.node import listeners
 from meshnode.optimization.search_space import Range
@@ -251,3 +252,11 @@ async def test_steady_nodes_get_the_copies(lab: Lab) -> None:
     await until(lambda: len(laptop.members()) == 3, "all to join")
     run = await laptop.detached.evaluate("echo", EXAMPLES)
     assert (await run.progress()).copies == ["server", "desk"]
+
+
+async def test_lacking_a_copy_is_not_counted_as_a_disk_error(lab: Lab) -> None:
+    asking, asked = await lab.start("a"), await lab.start("b")
+    await until(lambda: len(asking.members()) == 2, "both to join")
+    with pytest.raises(MeshError, match="has no copy"):
+        await asking.mesh.request(asked.node_id, ReadCopy("20261229-000000-abcdef", "rows"), timeout_s=60)
+    assert "disk" not in asked.status()["errors"]
