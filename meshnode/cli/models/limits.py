@@ -83,13 +83,13 @@ def spend(node: MeshConnection, as_json: bool, by: str, since: str | None) -> No
         print_json(found)
     elif found:
         columns = (by, "#USD", "#calls", "#tokens in", "#tokens out")
-        print_table(columns, [_row(by, one) for one in found])
+        print_table(columns, [_row(by, one) for one in found if one[by] or one["calls"]])
         if unpriced := sum(one["unpriced_calls"] for one in found):
             print_status(f"{unpriced} calls used models without a known price: set price_input and price_output")
         if unconfirmed := sum(one.get("unconfirmed_usd", 0.0) for one in found):
             print_status(
                 f"a further {dollars(unconfirmed)} is unconfirmed: it was reserved for calls whose usage never "
-                "arrived, and counts against budgets"
+                "arrived, or by a node that was then killed, and counts against budgets"
             )
     else:
         print_status("no model was called in that period")
