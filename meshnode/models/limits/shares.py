@@ -372,9 +372,10 @@ class Shares:
         return period
 
     def _checkpoint(self, share: AccountLeases, budget: BudgetLease) -> None:
-        """Checkpoint a new upper bound on spending."""
+        """Checkpoint a new upper bound on spending. It is exact if no request is in flight."""
         covered = budget.spent + budget.reserved
-        budget.checkpointed = covered + max(0, budget.held - covered) // _CHECKPOINT_STEPS
+        margin = max(0, budget.held - covered) // _CHECKPOINT_STEPS if budget.reserved else 0
+        budget.checkpointed = covered + margin
         if self._checkpoints is not None and not self._checkpoints.keep(
             share.account, budget.period, budget.checkpointed, budget.inherited
         ):

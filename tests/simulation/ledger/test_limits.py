@@ -10,7 +10,7 @@ from consensus.machines import ledger
 from consensus.machines.ledger import Ledger, Limit, Rules
 from meshnode.models.limits.budget_calendar import BudgetCalendar
 from meshnode.models.limits.leases import AccountLeases, BudgetLease, Charge
-from meshnode.models.limits.shares import Shares
+from meshnode.models.limits.shares import IDLE_S, Shares
 from tests.simulation.ledger import world
 from tests.simulation.ledger.world import World
 
@@ -118,6 +118,21 @@ def test_restarted_node_returns_its_lease() -> None:
         mesh.restart(node, node.disk)
     mesh.run(15, calls_s=1e-9)
     assert 0 <= period.held() - mesh.spent < stranded / 4
+
+
+def test_checkpoint_is_exact_soon_after_the_last_request() -> None:
+    ledger, disk = Ledger(), world.Disk()
+    ledger.apply(0, Limit("run a", Rules(money=100_000)))
+    shares = Shares("a", 1, ledger.rules, lambda _, __: 0, checkpoints=disk)
+    for now_s in (1.0, 1.5):
+        charge = Charge(["run a"], money=100)
+        assert not shares.enter(now_s, charge)
+        shares.taken(now_s, ledger.apply(int(now_s * 1000), shares.next_take(now_s)))
+        shares.leave(now_s + 0.5, charge, money=100)
+    assert disk.held["run a", 0] > 200
+    assert shares.due_s < 2.0 + IDLE_S, "the next renewal comes before the lease counts as idle"
+    shares.next_take(shares.due_s)
+    assert disk.held["run a", 0] == 200
 
 
 def test_clock_moving_back_a_day_keeps_that_days_spending() -> None:
