@@ -255,7 +255,9 @@ def test_a_signal_ends_the_command_and_then_meshnode(user, number):
     process.send_signal(number)
     assert "Traceback" not in process.communicate(timeout=60)[1]
     assert process.returncode == -number
-    wait_until(lambda: has_ended(pid), "the end of the command", within_s=30)
+    if number == signal.SIGKILL:  # meshnode could not wait for it
+        wait_until(lambda: has_ended(pid), "the end of the command", within_s=30)
+    assert has_ended(pid)
 
 
 @pytest.mark.slow

@@ -19,6 +19,7 @@ from meshnode.shipping.project_cache import ProjectCache
 from meshnode.shipping.requirements import find_requirements
 from meshnode.shipping.versions import Versions
 from tests.meshnode.shipping.wheels import PACKAGE, local_index, write_files, write_wheel
+from tests.support.waiting import has_ended, until
 
 OWN_PACKAGE = os.path.realpath(meshnode.__file__)
 SHOW = "import greeting; print(greeting.VERSION)"
@@ -201,15 +202,11 @@ async def test_build_script_gets_no_secrets_and_dies_on_cancellation(run, tmp_pa
     while not (tmp_path / "a/seen").exists():
         assert not (await asyncio.wait([task], timeout=0.05))[0], task.result()
     pid, variables = json.loads((tmp_path / "a/seen").read_text())
-    builder = psutil.Process(pid)
+    assert not has_ended(pid)
     task.cancel()
     await asyncio.wait([task])
     assert "made-up" not in variables.values()
-    with pytest.raises(psutil.NoSuchProcess):  # noqa: PT012
-        for _ in range(200):
-            if builder.status() == psutil.STATUS_ZOMBIE:
-                raise psutil.NoSuchProcess(pid)
-            await asyncio.sleep(0.05)
+    await until(lambda: has_ended(pid), "the end of the build", within_s=10)
 
 
 def test_pip_settings_are_translated_and_uvs_own_win(tmp_path):
