@@ -134,11 +134,11 @@ class Jobs:
                 return SweepHandle(self._mesh, self._detached, repeated)
         await self._check_sweep(sweep, request, len(members))
         reused = {} if request.reuse is None else await self._counterparts(request.reuse, members)
-        if request.budget_usd is not None:
-            await commit_budget(self._mesh, sweep.id, request.budget_usd, 0.0)
         jobs: list[JobHandle] = []
         try:
             with self._detached.submitter.in_flight(sweep.id), tempfile.TemporaryFile() as spool:
+                if request.budget_usd is not None:
+                    await commit_budget(self._mesh, sweep.id, request.budget_usd, 0.0)
                 async for data in content:
                     await asyncio.to_thread(spool.write, data)
                     if spool.tell() > request.project.size:  # which the first member reports
@@ -345,7 +345,7 @@ class Jobs:
         """Remove what ended jobs have left on this node, until cancelled."""
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(erase_secrets_of_ended_jobs(self._mesh, self._detached.store))
-            tasks.create_task(remove_ended_budgets(self._mesh, self._detached.kinds))
+            tasks.create_task(remove_ended_budgets(self._mesh, self._detached))
             if self._accepts:
                 tasks.create_task(maintain_folders(self._site().unstored, self._mesh, self._detached))
 

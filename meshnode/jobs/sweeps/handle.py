@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 from collections import Counter
-from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -15,7 +15,6 @@ from consensus.machines.ledger import NANO, NONE, Limit
 from consensus.machines.runs import ACTIVE, SWEEP_ID, UNFINISHED, RunRecord, Status, member_id, member_number, sweep_of
 from meshnode.detached.api import DetachedRuns
 from meshnode.detached.messages import LiveProgress
-from meshnode.detached.run_kind import RunKind
 from meshnode.detached.status import catch_up, poll_owner, status_of
 from meshnode.errors import InvalidInput, MeshError, MeshTimeout
 from meshnode.evaluation.results import Spent
@@ -229,15 +228,15 @@ async def _for_each(items: Sequence[M], work: Callable[[M], Awaitable[T]]) -> li
     return [one for batch in batches for one in await asyncio.gather(*map(work, batch))]
 
 
-async def remove_ended_budgets(mesh: Mesh, kinds: Mapping[str, RunKind]) -> None:
+async def remove_ended_budgets(mesh: Mesh, detached: DetachedRuns) -> None:
     """Remove the budgets of the sweeps that had ended at two checks in a row, until cancelled.
 
-    One check is not enough: the first members may end before the next ones are submitted. A budget stays while it
-    applies to a run that can continue, which includes a done child whose failed rows can be retried.
+    A budget stays while its sweep is being submitted, and while it applies to a run that can continue, which includes
+    a done child whose failed rows can be retried. One check is not enough, because a submitter may miss the poll.
     """
 
     def can_continue(run: RunRecord) -> bool:
-        kind = kinds.get(run.spec.kind)
+        kind = detached.kinds.get(run.spec.kind)
         return run.status in (*UNFINISHED, "failed") or (run.status == "done" and bool(kind and kind.retries_rows))
 
     ended: set[tuple[str, int]] = set()
@@ -245,7 +244,10 @@ async def remove_ended_budgets(mesh: Mesh, kinds: Mapping[str, RunKind]) -> None
         await asyncio.sleep(BUDGET_KEPT_S)
         with suppress(MeshError):
             names = (account.removeprefix(account_of_run("")) for account, _ in mesh.state.machine.ledger)
-            if sweeps := set(filter(SWEEP_ID.fullmatch, names)):
+            budgeted = list(filter(SWEEP_ID.fullmatch, names))
+            # Poll before reading the records, so that they include the members of a submission that has just ended.
+            in_flight = await _for_each(budgeted, detached.submitter.is_in_flight)
+            if sweeps := {sweep for sweep, is_in_flight in zip(budgeted, in_flight, strict=True) if not is_in_flight}:
                 await mesh.state.barrier("linearizable")
             records = list(runs := mesh.state.machine.runs)
             open_runs = (one.run_id for one in records if can_continue(one))

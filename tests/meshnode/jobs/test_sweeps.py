@@ -1,5 +1,6 @@
 """Sweeps: their values, and their jobs on in-process nodes."""
 
+import asyncio
 import csv
 import io
 import json
@@ -11,8 +12,10 @@ from hypothesis import strategies as st
 
 from consensus.machines import runs
 from meshnode.errors import InvalidInput, UnknownMethod
+from meshnode.jobs import api
 from meshnode.jobs.sweeps import grid, handle, reports
 from meshnode.models.limits import spend_records
+from meshnode.models.limits.run_budget import account_of_run, commit_budget
 from meshnode.models.request_types import Origin, Usage
 from meshnode.runs.score_history import ScoreRecorder
 from tests.meshnode.jobs.replay.conftest import sample
@@ -118,6 +121,30 @@ async def test_members_share_one_budget_and_a_reuse_pays_only_for_new_ones(lab, 
         table = await (await submit(lab, node, script, {"n": [3, 2, 1]}, reuse=sweep.id)).wait()
         assert ([bool(one.cost_usd) for one in table.members], len(server.asked)) == ([True, False, False], 30)
     await until(lambda: node.mesh.state.machine.ledger.rules(f"run {sweep.id}") is None)
+
+
+async def test_a_sweep_keeps_its_budget_during_a_slow_upload(lab, monkeypatch):
+    monkeypatch.setattr(handle, "BUDGET_KEPT_S", 0.05)
+    node, may_upload = await lab.start("a"), asyncio.Event()
+    laptop, content = await lab.start("laptop", accepts=False, role="client"), api._content
+    ledger = node.mesh.state.machine.ledger
+
+    async def stalled_content(packed):
+        await may_upload.wait()
+        async for data in content(packed):
+            yield data
+
+    monkeypatch.setattr(api, "_content", stalled_content)
+    submission = asyncio.create_task(submit(lab, laptop, GATED, {"n": [1]}, budget_usd=1))
+    (account,) = await until(lambda: [name for name, _ in ledger], "the sweep's budget")
+    for abandoned in ("sweep-0000000001", "sweep-0000000002"):  # each removal shows that two more checks have run
+        await commit_budget(node.mesh, abandoned, 1, 0.0)
+        await node.mesh.state.barrier("linearizable")
+        await until(lambda gone=abandoned: ledger.rules(account_of_run(gone)) is None, "the cleanup")
+    may_upload.set()
+    sweep = await submission
+    assert (account, (await sweep.progress()).budget) == (account_of_run(sweep.id), 1)
+    await sweep.cancel()
 
 
 @pytest.mark.slow
