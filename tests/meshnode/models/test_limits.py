@@ -18,7 +18,7 @@ from meshnode.core.text.money import distinct_dollars
 from meshnode.errors import BudgetUsedUp, InvalidInput, RemoteError
 from meshnode.models.limits.accounts import fields_of, read_budget, read_rules, server_account
 from meshnode.models.limits.remove_limit import end
-from meshnode.models.limits.service import GetQuotaWaiters, LimitService
+from meshnode.models.limits.service import GetQuotaWaiters, LimitService, clock
 from meshnode.models.limits.spend_checkpoint import SpendCheckpoint
 from meshnode.models.limits.spend_records import GetSpend, SpendRecords, SpendTotal
 from meshnode.models.request_types import Call, Origin, Usage
@@ -87,7 +87,10 @@ async def test_no_request_bypasses_a_limit_while_the_replica_lags(monkeypatch: p
         await asyncio.gather(*pending, return_exceptions=True)
 
 
-async def test_an_idle_node_catches_up_on_a_new_budget_before_it_pays(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("history", ["new", "suspended"])
+async def test_an_idle_node_catches_up_on_a_new_budget_before_it_pays(
+    monkeypatch: pytest.MonkeyPatch, history: str
+) -> None:
     apply = FeedFollower._apply
 
     def apply_later(follower: FeedFollower, part: FeedPart) -> None:
@@ -97,6 +100,10 @@ async def test_an_idle_node_catches_up_on_a_new_budget_before_it_pays(monkeypatc
     prices = {"price_input": 1000, "price_output": 1000}
     async with Stub(completion("hello")) as stub, mesh({}, {"gpt": {"base": stub.base, **prices}}, voters=1) as nodes:
         await until(lambda: nodes[1].models.limits.is_open and nodes[1].variables.freshness == "current")
+        if history == "suspended":  # for 3 s, right after a paid request
+            assert (await nodes[1].models.ask(call(5))).status == 200
+            stub.asked.clear()
+            monkeypatch.setattr("meshnode.models.limits.service.clock", lambda: clock() + 3.0)
         monkeypatch.setattr(FeedFollower, "_apply", apply_later)
         await nodes[0].models.limits.set("model gpt", Rules(money=1))
         responses = await asyncio.gather(*(nodes[1].models.ask(call(n)) for n in range(5)))
