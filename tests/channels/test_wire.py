@@ -179,6 +179,15 @@ async def test_a_message_that_opens_a_link_is_not_counted_as_dropped(zeromq: Mes
     assert (channel.tell("b", "echo", b""), channel.statistics()["dropped"]) == (False, {"untold": 1})
 
 
+async def test_a_message_to_a_peer_that_keeps_failing_is_counted_as_dropped(zeromq: Mesh) -> None:
+    no_backoff = structs.replace(FAST, connect_s=0.1, retry_s=0.0)  # so that each message finds a link opening
+    channel = (await zeromq.open("a", timing=no_backoff))["coordination"]
+    channel.set_peer("absent", f"tcp://127.0.0.1:{free_base()}")
+    assert (channel.tell("absent", "echo", b""), channel.statistics()["dropped"]) == (False, {})
+    await until(lambda: channel.peers.get("absent").failures, "the first attempt to fail")
+    assert (channel.tell("absent", "echo", b""), channel.statistics()["dropped"]) == (False, {"untold": 1})
+
+
 def serve(pipe: Connection, base_port: int) -> None:
     """A node in a process of its own, answering with its pid."""
 
