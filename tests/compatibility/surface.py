@@ -85,6 +85,9 @@ def parameters(call):
         found = inspect.signature(call).parameters.values()
     except (TypeError, ValueError):
         return None
+    except NameError:  # msgspec evaluates annotations, and one of c9ffd42's structs has a type-only import
+        required = len(call.__struct_fields__) - len(call.__struct_defaults__)
+        return [[name, "POSITIONAL_OR_KEYWORD", at >= required] for at, name in enumerate(call.__struct_fields__)]
     listed = [[one.name, one.kind.name, one.default is not one.empty] for one in found if not one.name.startswith("_")]
     for one in found:
         if typed := re.fullmatch(r"Unpack\[(\w+)\]", str(one.annotation)):  # its keys are keyword arguments

@@ -5,7 +5,6 @@ import shutil
 import subprocess
 import sys
 
-import psycopg
 import pytest
 from click.testing import CliRunner
 
@@ -13,7 +12,7 @@ from meshnode.backup.restore import restore_backup, verify_backup
 from meshnode.cli.runs.commands import unpack
 from meshnode.core.host.saved_mesh import DIRECTORY_VARIABLE, load_saved_mesh
 from tests.compatibility.jobs_store import SAVED_KEYS, content_of, host_in
-from tests.compatibility.releases import HERE, RELEASES, code_of
+from tests.compatibility.releases import RELEASES, code_of, copy_of, load_runs
 from tests.meshnode.storage.test_chunks import DATA, put
 from tests.meshnode.storage.test_chunks import store as store
 from tests.meshnode.storage.test_chunks import url as url
@@ -34,26 +33,16 @@ for line in sys.stdin:
 """
 
 
-def copy_of(release, backend, tmp_path):
-    folder = shutil.copytree(HERE / "stored" / release / f"jobs-{backend}", tmp_path / "host")
-    for path in (folder, *folder.rglob("*")):
-        path.chmod(0o700 if path.is_dir() else 0o600)  # which git does not keep
-    return folder
-
-
 @pytest.fixture(params=["store", "backup"])
 def folder(release, url, request, tmp_path, monkeypatch):
-    folder = copy_of(release, "sqlite" if url.startswith("sqlite") else "postgres", tmp_path)
+    folder = copy_of(release, "jobs", url, tmp_path)
     monkeypatch.setenv("MESHNODE_RUNS", url)
     if request.param == "backup":
         shutil.rmtree(folder / "data")
         with (folder / "backup").open("rb") as file:
             restore_backup(file, verify_backup(file), folder / "data", url)
-    elif url.startswith("sqlite"):
-        shutil.move(folder / "runs.db", tmp_path)
     else:
-        with psycopg.connect(url) as connection:
-            connection.execute((folder / "runs.sql").read_text())
+        load_runs(folder, url)
     return folder
 
 
@@ -77,7 +66,7 @@ async def test_jobs_can_be_read_reused_and_resumed(folder, tmp_path):
 
 
 def test_saved_keys_are_read(release, tmp_path, monkeypatch):
-    monkeypatch.setenv(DIRECTORY_VARIABLE, str(copy_of(release, "sqlite", tmp_path)))
+    monkeypatch.setenv(DIRECTORY_VARIABLE, str(copy_of(release, "jobs", "sqlite", tmp_path)))
     assert load_saved_mesh().variables == SAVED_KEYS
 
 

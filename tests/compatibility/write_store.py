@@ -35,6 +35,8 @@ def main(release):
         write_twice("team", into, code, environment)
     if (code / "meshnode" / "jobs" / "kept_files.py").is_file():
         write_twice("jobs", into, code, environment)
+    if (code / "meshnode" / "shipping" / "sealing.py").is_file():
+        write_twice("scripts", into, code, environment)
     (into / "app.py").unlink()
     shutil.rmtree(into / "__pycache__", ignore_errors=True)
     for lock in into.rglob("lock"):
