@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import ast
+import tomllib
 from collections.abc import Iterable, Iterator
 from functools import cache
 from graphlib import TopologicalSorter
+from importlib.metadata import packages_distributions
 from pathlib import Path
 
 import pytest
+from packaging.requirements import Requirement
+from packaging.utils import canonicalize_name
 
 ROOT = Path(__file__).parent.parent
 PACKAGES = ("channels", "consensus", "meshnode")
@@ -69,6 +73,11 @@ DEFERRED = {
     "meshnode.workers.program_session": ("meshnode.models", "meshnode.core.tracing"),
     "meshnode.workers.task_setup": ("meshnode.evaluation",),
 }
+NOT_DECLARED = (
+    *("pydantic_core", "socksio"),  # parts of pydantic and of httpx2[socks]
+    # Imported only where the user's program has them:
+    *("IPython", "aiohttp", "jupyter_client", "nbclient", "nbformat", "numpy", "pandas", "urllib3"),
+)
 IMPURE = {
     "asyncio",
     "socket",
@@ -197,6 +206,18 @@ def under(names: Iterable[str], packages: Iterable[str]) -> set[str]:
 def offenders(paths: Iterable[Path], *forbidden: str) -> dict[str, set[str]]:
     """Map each offending file to its forbidden imports."""
     return {str(path): found for path in paths if (found := forbidden_imports(path, *forbidden))}
+
+
+def test_every_imported_package_is_declared() -> None:
+    """A package that only a dependency requires can vanish, or change, with that dependency's next release."""
+    project = tomllib.loads(text_of(ROOT / "pyproject.toml"))["project"]
+    extras = [line for extra, lines in project["optional-dependencies"].items() if extra != "dev" for line in lines]
+    declared = {canonicalize_name(Requirement(line).name) for line in project["dependencies"] + extras}
+    imported = {name.partition(".")[0] for path in modules(*PACKAGES) for name in imports(path)}
+    providers = packages_distributions()
+    third_party = (imported & providers.keys()) - {*PACKAGES, *NOT_DECLARED}
+    assert "zmq" in third_party
+    assert {name for name in third_party if declared.isdisjoint(map(canonicalize_name, providers[name]))} == set()
 
 
 def test_channels_import_no_layer_above() -> None:
