@@ -3,6 +3,9 @@
 uv is several times faster than pip, but does not read pip's configuration. This script installs uv with the pip of the
 Python that runs it, translates pip's index, proxy and certificate settings, and falls back to pip if uv fails.
 INSTALLER=pip uses pip alone.
+
+PINS=FILE restricts the packages, the installers and the build tools to the versions in that file. If those cannot be
+installed, the script says so and uses the ranges. An environment with pinned versions has a copy of the file.
 """
 
 from __future__ import annotations
@@ -12,6 +15,7 @@ import os
 import shutil
 import subprocess
 import sys
+from collections.abc import Sequence
 from pathlib import Path
 
 #: Environment variables rather than flags, because an index URL may contain a password.
@@ -26,8 +30,9 @@ UV_VARIABLES = {
 }
 #: Settings that do not affect which packages are installed, or from where.
 IGNORED = {
-    *("break-system-packages", "cache-dir", "default-timeout", "disable-pip-version-check", "no-cache-dir"),
-    *("no-color", "no-input", "progress-bar", "quiet", "require-virtualenv", "retries", "root-user-action", "timeout"),
+    *("break-system-packages", "cache-dir", "config-file", "default-timeout", "disable-pip-version-check"),
+    *("no-cache-dir", "no-color", "no-input", "progress-bar", "quiet", "require-virtualenv", "retries"),
+    *("root-user-action", "timeout"),
 }
 
 
@@ -56,33 +61,56 @@ def uv_environment(settings: dict[str, str]) -> dict[str, str] | None:
     return environment
 
 
-def install_with_uv(python: Path, arguments: list[str]) -> bool:
+def uv_settings() -> dict[str, str] | None:
+    """Return the variables that give uv this interpreter's pip settings; None if they cannot be read or translated."""
+    config = subprocess.run([sys.executable, "-m", "pip", "config", "list"], capture_output=True, text=True)
+    return None if config.returncode else uv_environment(pip_settings(config.stdout))
+
+
+def constraint(pins: str) -> list[str]:
+    """Return the option that applies a file of pins, if there is one."""
+    return ["--constraint", pins] if pins else []
+
+
+def install_with_uv(python: Path, arguments: Sequence[str], pins: str) -> bool:
     """Return whether the installation succeeded."""
-    pip = [sys.executable, "-m", "pip"]
-    config = subprocess.run([*pip, "config", "list"], capture_output=True, text=True)
-    environment = uv_environment(pip_settings(config.stdout))
-    if config.returncode or environment is None:
+    if os.environ.get("INSTALLER") == "pip" or (environment := uv_settings()) is None:
         return False
     uv = shutil.which("uv", path=os.pathsep.join([str(python.parent), str(Path(sys.executable).parent)]))
     if uv is None:
-        bootstrap = [*pip, "--python", python, "install", "--only-binary", ":all:", "uv"]
-        if subprocess.run(bootstrap, capture_output=True).returncode:
+        bootstrap = [sys.executable, "-m", "pip", "--python", python, "install", "--only-binary", ":all:", "uv"]
+        if subprocess.run([*bootstrap, *constraint(pins)], capture_output=True).returncode:
             return False
         uv = str(python.with_name("uv"))
-    command = [uv, "pip", "install", "-q", "--python", python, *arguments]
+    command = [uv, "pip", "install", "-q", "--python", python, *constraint(pins), *arguments]
+    environment |= {"UV_BUILD_CONSTRAINT": pins} if pins else {}
     return subprocess.run(command, env=os.environ | environment).returncode == 0
+
+
+def install_with_pip(python: Path, arguments: Sequence[str], pins: str) -> bool:
+    """Return whether the installation succeeded."""
+    sys.stderr.write("installing with pip, which is slower than uv\n")
+    subprocess.run([python, "-m", "ensurepip"], stdout=subprocess.DEVNULL, check=True)
+    install = [python, "-m", "pip", "install", "-q", "--disable-pip-version-check", *constraint(pins)]
+    subprocess.run([*install, "--upgrade", "pip"])  # optional: Python 3.11's own pip takes a minute longer to resolve
+    environment = {"PIP_BUILD_CONSTRAINT": os.path.abspath(pins)} if pins else {}
+    return subprocess.run([*install, "--no-compile", *arguments], env=os.environ | environment).returncode == 0
 
 
 def main(venv: str, *arguments: str) -> int:
     """Return the exit code."""
-    python = Path(venv, "bin", "python").absolute()
-    if os.environ.get("INSTALLER") != "pip" and install_with_uv(python, list(arguments)):
-        return 0
-    sys.stderr.write("installing with pip, which is slower than uv\n")
-    subprocess.run([python, "-m", "ensurepip"], stdout=subprocess.DEVNULL, check=True)
-    install = [python, "-m", "pip", "install", "-q", "--disable-pip-version-check"]
-    subprocess.run([*install, "--upgrade", "pip"])  # optional: Python 3.11's own pip takes a minute longer to resolve
-    return subprocess.run([*install, "--no-compile", *arguments]).returncode
+    python, applied = Path(venv, "bin", "python").absolute(), Path(venv, "pins.txt")
+
+    def install(pins: str) -> bool:
+        return install_with_uv(python, arguments, pins) or install_with_pip(python, arguments, pins)
+
+    applied.unlink(missing_ok=True)
+    if pins := os.environ.get("PINS", ""):
+        if install(pins):
+            shutil.copy(pins, applied)
+            return 0
+        sys.stderr.write(f"could not install the versions in {pins}; using the ranges, which may give untested ones\n")
+    return 0 if install("") else 1
 
 
 if __name__ == "__main__":

@@ -13,10 +13,13 @@ ARG EXTRAS=dspy
 ARG PIP_INDEX_URL
 WORKDIR /build
 COPY docker/certificates/ certificates/
-COPY pyproject.toml ./
+# docker/constraints.txt is optional, and restricts the versions as in `pip install --constraint`.
+COPY pyproject.toml docker/constraints*.txt ./
+ENV PIP_CONSTRAINT=/build/constraints.txt PIP_BUILD_CONSTRAINT=/build/constraints.txt
 # Dependencies get their own layer, rebuilt only when pyproject.toml changes. Build tools stay in this stage,
 # so the copied environment has no pip.
 RUN set -eu; \
+    touch constraints.txt; \
     python3 -m venv tools; \
     python3 -m venv --without-pip /opt/meshnode; \
     if cat certificates/*.crt > authorities.pem 2>/dev/null; then printf '[global]\ncert = /build/authorities.pem\n' > /etc/pip.conf; fi; \

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import os
 import shutil
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -59,7 +60,7 @@ def remove_all(client: DockerClient) -> None:
 
 @pytest.fixture(scope="session")
 def context(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A copy of the checkout."""
+    """A copy of the checkout. If this environment has the pinned versions, the image gets them too."""
     context = tmp_path_factory.mktemp("context")
     for name in ("pyproject.toml", "README.md", "LICENSE", ".dockerignore"):
         shutil.copy(ROOT / name, context)
@@ -67,6 +68,8 @@ def context(tmp_path_factory: pytest.TempPathFactory) -> Path:
         shutil.copytree(
             ROOT / name, context / name, ignore=shutil.ignore_patterns("__pycache__", "mesh.key", "node.token")
         )
+    if (pins := Path(sys.prefix, "pins.txt")).exists():  # see .ci/install.py
+        shutil.copy(pins, context / "docker" / "constraints.txt")
     if authorities := os.environ.get("MESHNODE_TEST_CA"):
         shutil.copy(authorities, context / "docker" / "certificates" / "test.crt")
     return context
