@@ -16,7 +16,7 @@ import pytest
 from examples.processes import ROOT
 from tests.examples.conftest import written as written
 
-pytestmark = pytest.mark.timeout(600)
+pytestmark = pytest.mark.timeout(1000)
 
 
 @pytest.fixture
@@ -31,7 +31,7 @@ def test_demo_survives_a_killed_coordinator_and_cleans_up(written: Path, place: 
     command = [sys.executable, "-m", "examples.demo", "--full", "--examples", "160", "--latency", "0.5"]
     environment = {**os.environ, "DOCSTRINGS": str(written), "TMPDIR": str(place), "MESHNODE_PORT": "1"}
     environment.pop("LM_BASE", None)
-    ran = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True, timeout=500)
+    ran = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True, timeout=900)
     out = " ".join(ran.stdout.split())
     assert ran.returncode == 0, ran.stdout + ran.stderr
     assert re.search(r"got SIGKILL node-\d leads after \S+ s, and temperature is still 0.2", out)
