@@ -4,14 +4,17 @@ VENV := .venv
 BIN := $(VENV)/bin
 READY := $(VENV)/.ready
 DEMO_READY := $(VENV)/.demo-ready
-INSTALL := sh .ci/venv $(PYTHON) $(VENV)
+# The versions to install. `PINS=` takes the newest that the ranges allow.
+PINS ?= .ci/pins.txt
+PINNED := PINS=$(PINS) sh
+INSTALL := $(PINNED) .ci/venv $(PYTHON) $(VENV)
 FULL_DEMO := $(BIN)/python -m examples.demo --full --nodes 5
 
 # Many containers set this variable. Tests and demos start hundreds of processes, and each would recompile every
 # module, which takes two thirds of a node's startup time.
 export PYTHONDONTWRITEBYTECODE :=
 
-.PHONY: demo demo-full demo-llm llm install test acceptance clients install-clients replay docker-test deploy-test docs seeds chaos lint ruff spelling mypy bench soak clean
+.PHONY: demo demo-full demo-llm llm install pins test stalls acceptance slow-tests scenarios release-check clients install-clients replay docker-test deploy-test docs seeds chaos lint ruff spelling mypy bench soak clean
 
 demo: $(DEMO_READY)  ## a variable, a demo selection and a DSPy job on a mesh whose nodes are killed, in about a minute
 	$(BIN)/python -m examples.demo
@@ -21,16 +24,19 @@ demo-full: $(DEMO_READY)  ## the demo on five nodes, plus an evaluation, DSPy on
 
 demo-llm: $(DEMO_READY)  ## a real language model gets better at a task while a node is killed; downloads SmolLM2
 	$(INSTALL) -e '.[llama]'
-	command -v llama-server >/dev/null || sh .ci/ollama $(VENV) || sh .ci/model $(VENV)
+	command -v llama-server >/dev/null || $(PINNED) .ci/ollama $(VENV) || $(PINNED) .ci/model $(VENV)
 	$(BIN)/python -m examples.ollama --fetch
 	$(BIN)/python -m examples.llm_demo
 
 llm: $(DEMO_READY)  ## Ollama, llama.cpp and SmolLM2, over 1 GB; once installed, the demos and the tests use them
 	$(INSTALL) -e '.[llama]'
-	-sh .ci/ollama $(VENV)
-	sh .ci/model $(VENV)
+	-$(PINNED) .ci/ollama $(VENV)
+	$(PINNED) .ci/model $(VENV)
 
 install: $(READY)  ## install the development environment
+
+pins: $(READY)  ## renew the pinned versions in .ci/pins.txt
+	$(BIN)/python .ci/pins.py
 
 # Tests mostly wait for real nodes, so use more workers than cores.
 WORKERS ?= 5
@@ -39,12 +45,24 @@ PYTEST := $(BIN)/python -m pytest --dist loadfile -p tests.support.cpu_report --
 DOCS_TYPES := tests/docs/test_python.py::test_python_in_the_docs_type_checks
 SUITE := --ignore tests/docker --ignore tests/acceptance --ignore tests/netns --deselect $(DOCS_TYPES)
 
-test: $(READY)  ## the test suite, on 2 cores in under 5 minutes
+test: $(READY)  ## the test suite, on 2 cores in about 5 minutes
 	$(PYTEST) -n $(WORKERS) -m "not slow and not soak and not docker" $(SUITE) -p tests.support.skip_summary -rfE $(ARGS)
 
-acceptance: $(READY)  ## the tests marked slow, and long scenarios with real processes
+acceptance: slow-tests scenarios  ## the tests marked slow, and long scenarios with real processes
+
+slow-tests: $(READY)
 	$(PYTEST) -n 3 -m "slow and not soak and not docker" $(SUITE) $(ARGS)
+
+scenarios: $(READY)
 	$(PYTEST) -n 3 -m "not soak" tests/acceptance tests/netns
+
+stalls: $(READY)  ## the changed test files, five times with a stalling event loop: make stalls BASE=HEAD~3
+	BASE=$(BASE) sh .ci/stalls $(BIN)/python $(TESTS)
+
+release-check:  ## every check, on a clone of the last commit and with the newest versions of all packages
+	rm -rf build/release-check
+	git clone -q . build/release-check
+	bash build/release-check/.ci/run --release $(STAGES)
 
 # Third-party clients have their own environment, because their pinned versions may conflict with ours.
 CLIENTS := .make/clients
@@ -75,8 +93,8 @@ deploy-test: $(READY)  ## the shipped files on real Kubernetes, Slurm and system
 docs: .make/docs/.ready  ## the documentation site, in build/docs/site; fails on any warning
 	.make/docs/bin/python .ci/build_docs.py
 
-.make/docs/.ready: docs/requirements.txt
-	sh .ci/venv $(PYTHON) $(@D) -r $<
+.make/docs/.ready: docs/requirements.txt $(PINS)
+	$(PINNED) .ci/venv $(PYTHON) $(@D) -r $<
 	@touch $@
 
 # Simulations, one per line. `make test` runs a few seeds of each; `make seeds` runs SEEDS.
@@ -139,11 +157,11 @@ soak: $(READY)  ## long, bounded runs: make soak SEEDS=50000
 clean:
 	rm -rf $(VENV) $(CLIENTS) .mypy_cache .pytest_cache .ruff_cache .hypothesis build dist
 
-$(DEMO_READY): pyproject.toml .ci/venv .ci/install.py
+$(DEMO_READY): pyproject.toml $(PINS) .ci/venv .ci/install.py
 	$(INSTALL) -e '.[dspy,examples]' openai
 	@touch $@
 
-$(READY): pyproject.toml .ci/venv .ci/install.py
+$(READY): pyproject.toml $(PINS) .ci/venv .ci/install.py
 	$(INSTALL) -e '.[dev,dspy,llama,postgres,redis]'
 	$(BIN)/python .ci/precompile.py
 	@touch $@ $(DEMO_READY)

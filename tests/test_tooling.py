@@ -1,16 +1,79 @@
-"""The installer and the skip summary behind `make test`."""
+"""The installer, the pinned versions, the stages of CI and the skip summary."""
 
 from __future__ import annotations
 
 import os
+import re
 import runpy
+import shutil
 import subprocess
 import sys
+import tomllib
+import venv
 from pathlib import Path
 
+import pytest
+from packaging.requirements import Requirement
+from packaging.utils import canonicalize_name
+
+from tests.meshnode.shipping.wheels import local_index, write_files
 from tests.support.commands import ROOT
 
 INSTALLER = runpy.run_path(str(ROOT / ".ci" / "install.py"))
+PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+PYTHONS = re.findall(r"Python :: (3\.\d+)", " ".join(PROJECT["classifiers"]))
+
+
+def requirements_in(path: str) -> list[Requirement]:
+    lines = (line.partition("#")[0].strip() for line in (ROOT / path).read_text().splitlines())
+    return [Requirement(line) for line in lines if line]
+
+
+@pytest.mark.parametrize("python", PYTHONS)
+def test_each_range_that_make_installs_has_a_pin_within_it(python: str) -> None:
+    pins, platform = {}, {"python_version": python, "python_full_version": f"{python}.0"}
+    for pin in requirements_in(".ci/pins.txt"):
+        assert (pin.url, [one.operator for one in pin.specifier]) == (None, ["=="])
+        if pin.marker is None or pin.marker.evaluate(platform):
+            pins[pin.name] = str(pin.specifier).removeprefix("==")
+    extras = ",".join(re.findall(r"-e '\.\[(.+)\]'", (ROOT / "Makefile").read_text())).split(",")
+    lines = [line for extra in set(extras) - {"bench"} for line in PROJECT["optional-dependencies"][extra]]
+    ranges = [*map(Requirement, PROJECT["dependencies"] + lines), *requirements_in("docs/requirements.txt")]
+    found = {one: pins.get(canonicalize_name(one.name)) for one in ranges}
+    assert [str(one) for one, pin in found.items() if pin is None or pin not in one.specifier] == [], "run `make pins`"
+
+
+@pytest.mark.slow  # it runs pip several times
+@pytest.mark.parametrize("installer", ["uv", "pip"])
+def test_pinned_versions_are_installed_or_else_the_ranges_with_a_warning(tmp_path: Path, installer: str) -> None:
+    venv.create(tmp_path / "venv", symlinks=True)
+    environment = {"PATH": os.environ["PATH"], "HOME": str(tmp_path), **local_index(tmp_path / "wheels")}
+    if installer == "uv":  # which has no translation for this setting
+        del environment["PIP_NO_INDEX"]
+        environment["PIP_INDEX_URL"] = (tmp_path / "wheels").as_uri()
+
+    def install(pin: str) -> tuple[list[str], bool, bool, bool]:
+        (tmp_path / "pins").write_text(pin)
+        command = [sys.executable, ROOT / ".ci/install.py", "venv", "--upgrade", "greeting"]
+        variables = environment | {"PINS": "pins"}
+        done = subprocess.run(command, cwd=tmp_path, env=variables, capture_output=True, text=True, check=True)
+        installed = [path.stem for path in tmp_path.glob("venv/lib/*/site-packages/greeting-*")]
+        is_pinned = (tmp_path / "venv/pins.txt").exists()
+        return installed, is_pinned, "using the ranges" in done.stderr, "with pip" in done.stderr
+
+    assert install("greeting==1") == (["greeting-1"], True, False, installer == "pip")
+    assert install("greeting==3") == (["greeting-2"], False, True, True)
+
+
+@pytest.mark.parametrize(("status", "result"), [(0, "passed"), (1, "FAILED")])
+def test_ci_continues_after_a_failed_stage_and_lists_each_result(tmp_path: Path, status: int, result: str) -> None:
+    shutil.copytree(ROOT / ".ci", tmp_path / ".ci")
+    write_files(tmp_path, {"Makefile": f"install mypy:\n\texit {status}\ndocs clients:\n\ttrue\n"})
+    command = ["bash", tmp_path / ".ci/run", "--release", "types", "docs", "clients"]
+    done = subprocess.run(command, env={"PATH": os.environ["PATH"]}, capture_output=True, text=True)
+    rows = re.findall(r"^(\w+) +\d+:\d\d  (.+)", done.stdout, re.MULTILINE)
+    assert dict(rows) == {"install": result, "types": result, "docs": "passed", "clients": "passed", "total": result}
+    assert done.returncode == status
 
 
 def test_uv_gets_the_index_and_certificate_that_pip_would_use(tmp_path: Path) -> None:

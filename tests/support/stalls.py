@@ -1,4 +1,4 @@
-"""A pytest plugin that exposes tests which fail when the event loop stalls: `pytest -p tests.support.stalls FOLDER`.
+"""A pytest plugin that exposes tests which fail when the event loop stalls. `make stalls` runs it.
 
 During a test, the monotonic clock jumps ahead before random callbacks of asyncio's own loop. The jumps become rarer as
 the test goes on, so a long test gets only a few dozen. They take no real time and differ in each run.
