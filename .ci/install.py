@@ -5,7 +5,7 @@ Python that runs it, translates pip's index, proxy and certificate settings, and
 INSTALLER=pip uses pip alone.
 
 PINS=FILE restricts the packages, the installers and the build tools to the versions in that file. If those cannot be
-installed, the script says so and uses the ranges. An environment with pinned versions has a copy of the file.
+installed, the script says so and uses the ranges. An environment that has ever used them has a file `unpinned`.
 """
 
 from __future__ import annotations
@@ -99,17 +99,16 @@ def install_with_pip(python: Path, arguments: Sequence[str], pins: str) -> bool:
 
 def main(venv: str, *arguments: str) -> int:
     """Return the exit code."""
-    python, applied = Path(venv, "bin", "python").absolute(), Path(venv, "pins.txt")
+    python = Path(venv, "bin", "python").absolute()
 
     def install(pins: str) -> bool:
         return install_with_uv(python, arguments, pins) or install_with_pip(python, arguments, pins)
 
-    applied.unlink(missing_ok=True)
     if pins := os.environ.get("PINS", ""):
         if install(pins):
-            shutil.copy(pins, applied)
             return 0
         sys.stderr.write(f"could not install the versions in {pins}; using the ranges, which may give untested ones\n")
+    Path(venv, "unpinned").touch()
     return 0 if install("") else 1
 
 

@@ -58,7 +58,7 @@ def test_pinned_versions_are_installed_or_else_the_ranges_with_a_warning(tmp_pat
         variables = environment | {"PINS": "pins"}
         done = subprocess.run(command, cwd=tmp_path, env=variables, capture_output=True, text=True, check=True)
         installed = [path.stem for path in tmp_path.glob("venv/lib/*/site-packages/greeting-*")]
-        is_pinned = (tmp_path / "venv/pins.txt").exists()
+        is_pinned = not (tmp_path / "venv/unpinned").exists()
         return installed, is_pinned, "using the ranges" in done.stderr, "with pip" in done.stderr
 
     assert install("greeting==1") == (["greeting-1"], True, False, installer == "pip")

@@ -68,8 +68,8 @@ def context(tmp_path_factory: pytest.TempPathFactory) -> Path:
         shutil.copytree(
             ROOT / name, context / name, ignore=shutil.ignore_patterns("__pycache__", "mesh.key", "node.token")
         )
-    if (pins := Path(sys.prefix, "pins.txt")).exists():  # see .ci/install.py
-        shutil.copy(pins, context / "docker" / "constraints.txt")
+    if not Path(sys.prefix, "unpinned").exists():  # see .ci/install.py
+        shutil.copy(ROOT / ".ci" / "pins.txt", context / "docker" / "constraints.txt")
     if authorities := os.environ.get("MESHNODE_TEST_CA"):
         shutil.copy(authorities, context / "docker" / "certificates" / "test.crt")
     return context
