@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, cast
 import msgspec
 import structlog
 
+import meshnode
 from channels.transport import ChannelName, FaultError, Incoming, Reply
 from meshnode.core.serialization import pack, unpack
 from meshnode.core.task_context import call_at_depth, decode_tool_depth
@@ -24,7 +25,6 @@ from meshnode.core.tracebacks import one_line, user_traceback
 from meshnode.errors import MeshError
 
 if TYPE_CHECKING:
-    from meshnode import CoreNode
     from meshnode.node.coordination_calls import CoordinationCalls
 
 log = structlog.get_logger("meshnode.handlers")
@@ -48,7 +48,8 @@ class Context(msgspec.Struct, frozen=True, gc=False):
     deadline: float
     trace: Mapping[str, str] | None = None
     channel: ChannelName | None = None
-    node: CoreNode = cast("CoreNode", None)
+    # `inspect.signature` evaluates this annotation. Importing the class by name would be circular.
+    node: meshnode.CoreNode = cast("meshnode.CoreNode", None)
 
 
 UserHandler = Callable[[Any, Context], Any]
@@ -57,7 +58,7 @@ UserHandler = Callable[[Any, Context], Any]
 class UserHandlers:
     """Adapts users' handlers to the channels. `fault(error)` converts an exception to an error response."""
 
-    node: CoreNode
+    node: meshnode.CoreNode
     coordination: CoordinationCalls  # set once the channels are open
 
     def __init__(self, fault: Callable[[BaseException], FaultError]) -> None:

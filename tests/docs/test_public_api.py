@@ -1,8 +1,11 @@
-"""The `__all__` of each public module agrees with the API reference."""
+"""The `__all__` of each public module agrees with the API reference, and `help` can show it."""
 
 from __future__ import annotations
 
+import inspect
+import pydoc
 import re
+from contextlib import suppress
 from importlib import import_module
 from pkgutil import resolve_name
 
@@ -52,3 +55,16 @@ def test_documented_names_of_public_modules_are_exported() -> None:
 
 def test_modules_with_retired_names_stay_public() -> None:
     assert RETIRED.keys() <= set(MODULES)
+
+
+@pytest.mark.parametrize("name", MODULES)
+def test_help_and_signatures_work_for_every_public_name(name: str) -> None:
+    module = import_module(name)
+    assert pydoc.render_doc(module)
+    for export in (getattr(module, one) for one in module.__all__):
+        members = inspect.getmembers(export) if inspect.isclass(export) else []
+        for value in (export, *(member for key, member in members if not key.startswith("_"))):
+            assert pydoc.plaintext.document(value, name)
+            if callable(value):
+                with suppress(ValueError):  # built-in methods, and classes that only inherit them, have none
+                    inspect.signature(value)
