@@ -89,13 +89,17 @@ class LiveTopics:
     def subscribe(self, topic: str, *, node: str | None = None) -> LiveSubscription:
         """Return an asynchronous iterator over a topic's current values and their changes, including this member's.
 
-        node: a name or id, to receive only that member's value, directly. Raises InvalidInput, Unreachable or Closed.
+        node: a name or id, to receive only that member's value, directly. A name is followed to the member that has it
+        now, as in a call. Raises InvalidInput, Unreachable or Closed.
         """
-        declared, node_id = self._declare(topic), None if node is None else self._directory.resolve(node)
-        subscription = LiveSubscription(topic, self._directory)
-        stop = self._live.watch(declared, subscription._receive, node=node_id)
+        declared, subscription = self._declare(topic), LiveSubscription(topic, self._directory)
+        if node is None:
+            stops = [self._live.watch(declared, subscription._receive)]
+        else:
+            watch = self._live.watch_nodes(declared, subscription._receive)
+            stops = [watch.close, self._directory.follow(node, lambda found: watch.set_nodes([found] if found else []))]
         self._subscriptions.add(subscription)
-        subscription._on_close = [stop, lambda: self._subscriptions.discard(subscription)]
+        subscription._on_close = [*stops, lambda: self._subscriptions.discard(subscription)]
         return subscription
 
     def close(self) -> None:
@@ -162,6 +166,8 @@ class LiveSubscription(Stream[LiveUpdate]):
             self._latest[node_id] = update
         elif self._latest.pop(node_id, None) is None:
             return
+        if value is not None and node_id in self._unread and self._unread[node_id].value is None:
+            del self._unread[node_id]  # a name that moves back must end with its value, not with the other's None
         self._unread[node_id] = update
         self._wake.set()
 

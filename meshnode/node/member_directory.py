@@ -93,6 +93,7 @@ class MemberDirectory:
         self._by_name: dict[str, dict[str, Member]] = {}
         self._sorted: list[tuple[str, str]] = []  # (name, id), kept sorted because listing is frequent
         self._watches: WeakSet[MemberWatch] = WeakSet()
+        self._followers: dict[str, list[Callable[[str | None], None]]] = {}  # by name
         self.lifetime = Lifetime()  # of the watches; it outlasts the components that read them
         self._gone_at: dict[str, float] = {}  # monotonic time of each observed departure
 
@@ -109,13 +110,17 @@ class MemberDirectory:
         elif change.before in ("alive", "suspect"):
             self._gone_at[member.node_id] = time.monotonic()
         self._by_name.setdefault(member.name, {})[member.node_id] = member
+        if known is not None and known.name != member.name:
+            self._notify_followers(known.name)
+        self._notify_followers(member.name)
         for watch in list(self._watches):
             watch.put(change)
 
     def forget(self, node_id: str) -> None:
         """Remove an expired member."""
         self._unname(node_id)
-        self._by_id.pop(node_id, None)
+        if (known := self._by_id.pop(node_id, None)) is not None:
+            self._notify_followers(known.name)
         self._gone_at.pop(node_id, None)
         for watch in list(self._watches):
             watch.forget(node_id)
@@ -136,6 +141,21 @@ class MemberDirectory:
         best = min(holders.values(), key=lambda member: (_PREFERENCE[member.state], -member.incarnation))
         return best.node_id
 
+    def follow(self, peer: str, listener: Callable[[str | None], None]) -> Callable[[], None]:
+        """Call `listener` with `resolve(peer)`, now and whenever that may have changed; with None if the name is free.
+
+        Return a function that stops following. Raises Unreachable.
+        """
+        listener(self.resolve(peer))
+        self._followers.setdefault(peer, []).append(listener)
+
+        def stop() -> None:
+            self._followers[peer].remove(listener)
+            if not self._followers[peer]:
+                del self._followers[peer]
+
+        return stop
+
     def raise_if_gone(self, node_id: str) -> None:
         """Raise a descriptive Unreachable if the member is dead or has left."""
         member = self._by_id.get(node_id)
@@ -155,6 +175,10 @@ class MemberDirectory:
         watch = self.lifetime.attach(MemberWatch())
         self._watches.add(watch)
         return watch
+
+    def _notify_followers(self, name: str) -> None:
+        for listener in self._followers.get(name, ()):
+            listener(self.resolve(name) if name in self._by_name else None)
 
     def _unname(self, node_id: str) -> None:
         known = self._by_id.get(node_id)

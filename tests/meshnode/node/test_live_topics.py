@@ -90,3 +90,21 @@ async def test_bad_input_is_refused_and_keeps_the_value(nodes: Nodes, monkeypatc
         await waiting
     with pytest.raises(meshnode.Closed):
         live.publish("t", 1)
+
+
+@pytest.mark.parametrize("end", ["stopped", "crashed", "forgotten"])
+async def test_a_subscription_by_name_follows_the_name_to_a_new_id(nodes: Nodes, end: str) -> None:
+    node, first = await nodes.start("node"), await nodes.start("worker", role="client")
+    await until(lambda: len(node.members()) == 2)
+    first.live.publish("progress", 1)
+    by_name, by_id = (node.live.subscribe("progress", node=one) for one in ("worker", first.node_id))
+    await until(lambda: values(by_name) == values(by_id) == {"worker": 1})
+    await (nodes.crash("worker") if end == "crashed" else first.stop())
+    if end == "forgotten":
+        await until(lambda: not by_name.latest())
+        node.directory.forget(first.node_id)
+    second = await nodes.start("worker", role="client")
+    second.live.publish("progress", 2)
+    await until(lambda: [one.value for one in by_name.latest()] == [2] and not by_id.latest())
+    updates = [await by_name.get(TURNS_S) for _ in range(2)]
+    assert [(one.node_id, one.value) for one in updates] == [(first.node_id, None), (second.node_id, 2)]
