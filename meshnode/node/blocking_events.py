@@ -16,12 +16,10 @@ import structlog
 from meshnode.core.runtime.lifetime import Lifetime
 from meshnode.core.runtime.loop_thread import Runner, call_now
 from meshnode.errors import Closed
-from meshnode.node.events import Listener, NodeEvents
+from meshnode.node.events import MAX_BACKLOG, Listener, NodeEvents
 from meshnode.node.user_handlers import Context
 
 log = structlog.get_logger("meshnode.events")
-
-MAX_BACKLOG = 10_000  # per listener
 
 
 class BlockingEvents:

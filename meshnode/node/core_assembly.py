@@ -97,6 +97,8 @@ class CoreAssembly(msgspec.Struct, frozen=True, kw_only=True):
         self.mesh.serve(DeliveryBarrier, lambda _, __: True)
         if secured is not None:
             self._serve_key_requests(secured, bound)
+        events = NodeEvents(membership.events, self.lifetime, self.dispatch.user_handlers.gossip_context)
+        self.stack.push_async_callback(events._close)
         return CoreComponents(
             config=config,
             channels=bound.channels,
@@ -111,7 +113,7 @@ class CoreAssembly(msgspec.Struct, frozen=True, kw_only=True):
             live=live,
             telemetry=Telemetry(node_id, bound.channels["telemetry"], self.directory, self.lifetime),
             former_mesh=self.former_mesh,
-            events=NodeEvents(membership.events, self.lifetime, self.dispatch.user_handlers.gossip_context),
+            events=events,
             replication=replication,
             home=backend,
             variables=Variables(backend.state, declared, self.name, mismatch=backend.mismatch),

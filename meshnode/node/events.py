@@ -5,9 +5,11 @@ See `meshnode.cluster.membership.user_events` for the delivery guarantees.
 
 from __future__ import annotations
 
+import asyncio
 import inspect
 import math
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
 from typing import Any
 
 import structlog
@@ -21,6 +23,8 @@ from meshnode.node.user_handlers import Context
 
 log = structlog.get_logger("meshnode.events")
 
+MAX_BACKLOG = 10_000  # events that one listener has not finished
+
 Listener = Callable[[Any, Context], Any]  # (payload, context); plain or async, on the node's loop, never blocking
 
 
@@ -31,6 +35,13 @@ class NodeEvents:
         self._context_for = context_for
         self._events = events
         self._lifetime = lifetime
+        self._running: set[asyncio.Task[None]] = set()
+
+    async def _close(self) -> None:
+        """Cancel the running listeners."""
+        for task in self._running:
+            task.cancel()
+        await asyncio.gather(*self._running, return_exceptions=True)
 
     def send(self, name: str, payload: Any = None) -> None:
         """Broadcast an event to all members, including this one, without waiting.
@@ -58,8 +69,26 @@ class NodeEvents:
         return answers
 
     def on_event(self, name: str, listener: Listener) -> Callable[[], None]:
-        """Call `listener(payload, context)` for each event of that name. Return a function that unsubscribes."""
-        return self._events.on_event(name, lambda peer, payload: listener(unpack(payload), self._context_for(peer)))
+        """Call `listener(payload, context)` for each event of that name. Return a function that unsubscribes.
+
+        An async listener runs concurrently for up to 10,000 events. Each further one is skipped, with a warning.
+        """
+        backlog: set[asyncio.Task[None]] = set()
+
+        def receive(peer: str, payload: bytes) -> None:
+            if len(backlog) >= MAX_BACKLOG:
+                log.warning("a listener is too slow; skipping an event", listener=name, backlog=MAX_BACKLOG)
+                return
+            with _logging_failure(name):
+                if inspect.isawaitable(result := listener(unpack(payload), self._context_for(peer))):
+                    task = asyncio.get_running_loop().create_task(_finish(name, result))
+                    for tasks in (backlog, self._running):
+                        tasks.add(task)
+                        task.add_done_callback(tasks.discard)
+                    if inspect.iscoroutine(result):  # a task that is canceled before its first step never awaits it
+                        task.add_done_callback(lambda _: result.close())
+
+        return self._events.on_event(name, receive)
 
     def on_query(self, name: str, listener: Listener) -> None:
         """Respond to queries of this name with the result of `listener(payload, context)`, unless that is None."""
@@ -69,6 +98,20 @@ class NodeEvents:
             return _later(found) if inspect.isawaitable(found) else _packed(found)
 
         self._events.on_query(name, answer)
+
+
+@contextmanager
+def _logging_failure(name: str) -> Iterator[None]:
+    try:
+        yield
+    except BaseException as error:  # user code may raise anything, even SystemExit; the other listeners must still run
+        if not isinstance(error, asyncio.CancelledError | GeneratorExit):
+            log.exception("event handler failed", listener=name)
+
+
+async def _finish(name: str, result: Awaitable[Any]) -> None:
+    with _logging_failure(name):
+        await result
 
 
 async def _later(answer: Awaitable[Any]) -> bytes | None:
