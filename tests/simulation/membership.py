@@ -259,7 +259,8 @@ class Cluster:
             target.inbox.append(lambda: self._asked(node, target, message))
             return
         if isinstance(message, Ping):
-            ack = target.swim.reached(message)
+            ack, effects = target.swim.reached(message)
+            self.perform(target, effects)
             self._answer(node, lambda: self.perform(node, node.swim.step(ack, target.address)))
             return
         response, effects = target.swim.answer_exchange(message)

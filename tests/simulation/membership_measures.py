@@ -96,7 +96,8 @@ def _cost(cluster: Cluster, nodes: list[Node], seconds: float) -> Cost:
 class FalseDeaths:
     """Counts running nodes that are declared dead, separately for healthy and `sick` ones.
 
-    A sick node is unresponsive for seconds, so only the healthy count indicates detector errors.
+    A sick node is unresponsive for seconds, so only the healthy count indicates detector errors. `between_healthy`
+    also leaves out what the sick nodes believe.
     """
 
     def __init__(self, cluster: Cluster, sick: Iterable[Node] = ()) -> None:
@@ -104,6 +105,7 @@ class FalseDeaths:
         self.sick = {node.address for node in sick}
         self.of_healthy = 0
         self.of_sick = 0
+        self.between_healthy = 0
         cluster.watchers.append(self._watch)
 
     def _watch(self, node: Node, change: MemberChange) -> None:
@@ -116,6 +118,7 @@ class FalseDeaths:
             self.of_sick += 1
         else:
             self.of_healthy += 1
+            self.between_healthy += node.address not in self.sick
 
 
 @dataclass(frozen=True)

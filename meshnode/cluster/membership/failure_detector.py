@@ -8,9 +8,9 @@
       no Ack by the end of the interval: suspect it; a large mesh probes again first (see `suspicion`)
 
 A failed probe whose helpers sent no nack suggests a local fault and lengthens this node's timeouts. Members that learn
-of a suspicion send it to the suspect in a ping (buddy system), which speeds up refutation or confirmation. Dead members
-are periodically pinged with their Dead claim; a live one refutes it, which heals partitions. A leaving node pings a few
-members with its Left claim and uses their acks as confirmation.
+of a suspicion send it to the suspect in a ping (buddy system), which speeds up refutation or confirmation. A member
+that a peer reports dead is probed with that claim. Dead members are periodically pinged with theirs; a live one refutes
+it, which heals partitions. A leaving node pings a few members with its Left claim and uses their acks as confirmation.
 
 A member whose last ack came late is slow rather than dead, so its next probe allows for that round trip.
 
@@ -62,6 +62,7 @@ class _Probe(msgspec.Struct):
     timers: tuple[Timer, ...]
     alone: bool
     doubts: int  # consecutive failed probes before this one
+    claims: tuple[bytes, ...]  # against the target, when the probe began
     helpers: int = 0
     nacks: int = 0
 
@@ -105,6 +106,7 @@ class Prober:
         self._leave_pings: dict[int, str] = {}
         self.leave_acks: set[str] = set()  # members that acknowledged this node's leave
         view.suspected = self._on_suspected
+        view.doubted = self.probe
         view.twin = lambda record: self.identify(
             IdentityHolder(record.name, record.address, record.started),
             [helper.record.address for helper in view.table.sample(rng, settings.indirect_probes)],
@@ -135,10 +137,12 @@ class Prober:
         sequence = self._ping(target)
         self._probed[node_id] = sequence
         settings, stretch = self._settings, max(self._health.multiplier, self._stretches.get(node_id, 1))
-        timers = [self._timers.after(settings.probe_interval_ticks * stretch, self._on_timeout, sequence)]
-        if not alone:
-            timers.append(self._timers.after(settings.probe_timeout_ticks * stretch, self._probe_indirectly, sequence))
-        self._probes[sequence] = _Probe(target, target.incarnation, self._timers.now, tuple(timers), alone, doubts)
+        timers = (
+            self._timers.after(settings.probe_interval_ticks * stretch, self._on_timeout, sequence),
+            self._timers.after(settings.probe_timeout_ticks * stretch, self._probe_other_paths, sequence),
+        )
+        claims = self._view.claims_against(target)
+        self._probes[sequence] = _Probe(target, target.incarnation, self._timers.now, timers, alone, doubts, claims)
 
     def probe_on_hint(self, target: MemberEntry) -> None:
         """Probe a member after an external failure hint, unless many open probes suggest a local fault."""
@@ -231,6 +235,8 @@ class Prober:
             self._health.record_success()
             if not probe.helpers:  # otherwise the ack may have been relayed
                 self._record_rtt(ack.source, self._timers.now - probe.began)
+            if self._view.claims_against(probe.target) not in ((), probe.claims) and probe.target.position >= 0:
+                self.probe(probe.target, alone=True)  # it responds, so let it refute what has been claimed since
             return
         began = self._timed_out.pop(ack.sequence, None)
         if began is not None:
@@ -293,8 +299,7 @@ class Prober:
                 del self._stretches[next(iter(self._stretches))]
 
     def _ping(self, target: MemberEntry) -> int:
-        claims = (target.claim,) if target.claim and (self._settings.buddies or target.state == "dead") else ()
-        return self._send_ping(target.record.address, target.record.node_id, claims)
+        return self._send_ping(target.record.address, target.record.node_id, self._view.claims_against(target))
 
     def _send_ping(self, address: str, node_id: str, claims: tuple[bytes, ...]) -> int:
         self._sequence += 1
@@ -309,17 +314,20 @@ class Prober:
         if self._rng.random() * live * self._health.multiplier < self._settings.buddies:
             self.probe(known, alone=True)  # the first accuser already tried indirect probes
 
-    def _probe_indirectly(self, sequence: int) -> None:
+    def _probe_other_paths(self, sequence: int) -> None:
         probe = self._probes[sequence]
         target, me = probe.target.record, self._view.me
-        helpers = self._view.table.sample(self._rng, self._settings.indirect_probes, without=target.node_id)
-        probe.helpers = len(helpers)
-        request = PingRequest(sequence, target.node_id, target.address, me.record.node_id)
-        self._out.extend(Send(helper.record.address, request, helper.record.node_id) for helper in helpers)
+        if not probe.alone:
+            helpers = self._view.table.sample(self._rng, self._settings.indirect_probes, without=target.node_id)
+            probe.helpers = len(helpers)
+            request = PingRequest(sequence, target.node_id, target.address, me.record.node_id)
+            self._out.extend(Send(helper.record.address, request, helper.record.node_id) for helper in helpers)
         # This may open a connection. In an overloaded mesh it would be too late and only add load.
         slowness = self._health.slowness
         if slowness == 1 or self._rng.random() * slowness < 1:
-            self._out.append(SendReliable(target.node_id, Ping(sequence, target.node_id, me.record.node_id, me.load)))
+            claims = list(self._view.claims_against(probe.target))
+            ping = Ping(sequence, target.node_id, me.record.node_id, me.load, claims)
+            self._out.append(SendReliable(target.node_id, ping))
 
     def _on_timeout(self, sequence: int) -> None:
         probe = self._probes[sequence]

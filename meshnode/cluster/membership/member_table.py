@@ -1,7 +1,8 @@
 """The member table and the precedence of claims.
 
 `supersedes` is a total order on (incarnation, state) and merging keeps the greater claim. Merging is thus commutative,
-associative and idempotent: members that received the same claims agree, regardless of order.
+associative and idempotent: members that applied the same claims agree, regardless of order. `member_view` verifies a
+Dead claim before it applies it.
 """
 
 from __future__ import annotations

@@ -2,6 +2,10 @@
 
 It takes encoded updates, changes the member table and appends effects to `out`. `failure_detector` calls `accuse` when
 a member stops responding.
+
+A peer's Dead claim about a live member is only a report, because its author may have been the one that was cut off. It
+is neither applied nor passed on until the member has been suspected here, also by someone else, and has had time to
+refute. Until then it shortens that suspicion, or starts a probe if there is none.
 """
 
 from __future__ import annotations
@@ -50,8 +54,9 @@ _QUEUED_EVENTS_MAX = 1024  # queued user events; further ones are rejected
 class MemberView:
     """The member table and the active suspicions.
 
-    `suspected` is called when a peer first reports a suspicion, and `twin` when a record arrives from another process
-    with this identity. `addressed` is set when any claim about this node arrives.
+    `suspected` is called when a peer first reports a suspicion, `doubted` when it reports the death of an unsuspected
+    member, and `twin` when a record arrives from another process with this identity. `addressed` is set when any claim
+    about this node arrives.
     """
 
     def __init__(
@@ -69,12 +74,14 @@ class MemberView:
         self._health = health
         self._out = out
         self._suspicions: dict[str, Suspicion] = {}
+        self._death_reports: dict[str, tuple[bytes, Dead]] = {}  # unverified, and newer than the member's state
         self._seen: set[bytes] = set()
         self._seen_events: dict[tuple[str, int], None] = {}
         self._load_due = 0
         self._load_waits = False
         self.broadcasts = Broadcasts()
         self.suspected: Callable[[MemberEntry], None] = lambda _: None
+        self.doubted: Callable[[MemberEntry], None] = lambda _: None
         self.twin: Callable[[Record], None] = lambda _: None
         self.addressed = False
         self.leaving = False
@@ -140,9 +147,18 @@ class MemberView:
 
     def accuse(self, known: MemberEntry, incarnation: int, reprobe_ticks: int = 0) -> None:
         """Suspect a member at this incarnation. `reprobe_ticks` is the ticks already spent probing it again."""
-        if known.state in ("alive", "suspect"):
-            claim = self._authority.sign(Suspect(known.record.node_id, incarnation, self.me.record.node_id))
-            self._on_state_claim(encode(claim), claim, reprobe_ticks)
+        if known.state not in ("alive", "suspect"):
+            return
+        if incarnation == known.incarnation and (report := self._death_reports.get(known.record.node_id)):
+            incarnation = report[1].incarnation  # the report may have overtaken a record
+        claim = self._authority.sign(Suspect(known.record.node_id, incarnation, self.me.record.node_id))
+        self._on_state_claim(encode(claim), claim, reprobe_ticks)
+
+    def claims_against(self, known: MemberEntry) -> tuple[bytes, ...]:
+        """Return what a member has to refute, if anything."""
+        if (report := self._death_reports.get(known.record.node_id)) is not None:
+            return (report[0],)
+        return (known.claim,) if known.claim and (self._settings.buddies or known.state == "dead") else ()
 
     def sign(self, claim: C) -> C:
         """Sign a claim made by this node."""
@@ -240,12 +256,6 @@ class MemberView:
             return
         self.learn(entry.alive, sent=sent)
         self._merge_load(alive.record, entry.load)
-        if isinstance(claim, Dead) and known is not None and known is not self.me:
-            # Exchanged state may be stale: after a partition each side considers the other dead. Downgrade to a
-            # suspicion so the member can refute, as memberlist does. Gossip is recent and applies directly.
-            if supersedes(claim.incarnation, "dead", known.incarnation, known.state):
-                self.accuse(known, claim.incarnation)
-            return
         self.learn(entry.claim)
 
     def _merge_load(self, record: Record, load: LoadNow) -> None:
@@ -344,13 +354,34 @@ class MemberView:
             self.refused += 1
             return
         self._remember(update)
+        if isinstance(claim, Dead) and known.position >= 0:
+            self._on_death_report(update, known, claim)
+            return
         self._set_state(known, state, claim.incarnation, update)
         if state == "suspect":
             self._suspect(known, claim, reprobe_ticks)
 
+    def _on_death_report(self, update: bytes, known: MemberEntry, claim: Dead) -> None:
+        held = self._death_reports.get(claim.node_id)
+        is_new = held is None or held[1].incarnation < claim.incarnation
+        if is_new:
+            self._death_reports[claim.node_id] = update, claim
+        suspicion = self._suspicions.get(claim.node_id)
+        if suspicion is not None and suspicion.incarnation == claim.incarnation:
+            suspicion.report_death(claim.accuser)
+            self._schedule(known, suspicion)
+        elif is_new:
+            self.doubted(known)
+
     def _set_state(self, known: MemberEntry, state: MemberState, incarnation: int, claim: bytes) -> None:
         before = known.state
         self._suspicions.pop(known.record.node_id, None)
+        report = self._death_reports.pop(known.record.node_id, None)
+        if report is not None and supersedes(report[1].incarnation, "dead", incarnation, state):
+            if state in ("alive", "suspect"):
+                self._death_reports[known.record.node_id] = report
+            else:
+                state, incarnation, claim = "dead", report[1].incarnation, report[0]
         self.table.change(known, state, incarnation, claim, self._timers.now)
         self.broadcasts.membership.put(known.record.node_id, claim or known.alive)
         self._emit_change(known, before)
@@ -364,7 +395,9 @@ class MemberView:
             accuser=claim.accuser,
             started=self._timers.now - reprobe_ticks,
         )
-        self._timers.after(suspicion.deadline() - self._timers.now, self._expire, known, suspicion)
+        if (report := self._death_reports.get(claim.node_id)) and report[1].incarnation == claim.incarnation:
+            suspicion.report_death(report[1].accuser)
+        self._schedule(known, suspicion)
         if claim.accuser != self.me.record.node_id:
             self.suspected(known)
 
@@ -376,15 +409,24 @@ class MemberView:
             self.refused += 1
         elif suspicion.confirm(claim.accuser):
             self.broadcasts.membership.put(claim.node_id, update)
-            self._timers.after(suspicion.deadline() - self._timers.now, self._expire, known, suspicion)
+            self._schedule(known, suspicion)
+
+    def _schedule(self, known: MemberEntry, suspicion: Suspicion) -> None:
+        if (ticks := suspicion.deadline() - self._timers.now) > 0:
+            self._timers.after(ticks, self._expire, known, suspicion)
+        else:
+            self._expire(known, suspicion)
 
     def _expire(self, known: MemberEntry, suspicion: Suspicion) -> None:
         node_id = known.record.node_id
         if self._suspicions.get(node_id) is not suspicion:
             return
-        claim = self._authority.sign(Dead(node_id, suspicion.incarnation, self.me.record.node_id))
-        update = encode(claim)
-        self._on_state_claim(update, claim)
+        if (report := self._death_reports.get(node_id)) is not None:
+            self._set_state(known, "dead", report[1].incarnation, report[0])
+            return
+        update = encode(self._authority.sign(Dead(node_id, suspicion.incarnation, self.me.record.node_id)))
+        self._remember(update)
+        self._set_state(known, "dead", suspicion.incarnation, update)
         # Notify the member directly, so that it can refute if it is alive.
         self._out.append(Send(known.record.address, Gossip(self.me.record.node_id, [update]), node_id))
 

@@ -363,7 +363,9 @@ class Membership:
 
     def answer_channel_ping(self, message: ChannelPing, caller: Caller) -> Ack:  # noqa: ARG002 - responder signature
         """Answer a ping that came over the coordination channel."""
-        return self._swim.reached(message.ping)
+        ack, effects = self._current_core().reached(message.ping)
+        self._run(effects)
+        return ack
 
     def responders(self) -> dict[type[Request[Any]], Callable[[Any, Caller], Any]]:
         """Return the request handlers for the coordination channel."""

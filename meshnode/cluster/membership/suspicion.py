@@ -10,6 +10,9 @@ each confirmation:
 Every member processes each suspicion and refutation, so in a large, CPU-starved mesh false suspicions cause more of
 them. There, an unresponsive member is probed again before the suspicion is gossiped. This takes up to half of `min` and
 counts towards it.
+
+A peer's report that its own suspicion has expired ends ours early, unless that peer is the only accuser. The member
+still gets most of the time that it would have had to refute a confirmed suspicion.
 """
 
 from __future__ import annotations
@@ -22,7 +25,7 @@ from meshnode.cluster.membership.settings import Settings
 class Suspicion:
     """One suspected member, at one incarnation. Times are ticks."""
 
-    __slots__ = ("_expected", "_max", "_min", "accusers", "incarnation", "started")
+    __slots__ = ("_expected", "_max", "_min", "_reported", "_reporters", "accusers", "incarnation", "started")
 
     def __init__(self, settings: Settings, *, members: int, incarnation: int, accuser: str, started: int) -> None:
         """`members` counts all alive or suspect members, including this node and the suspect."""
@@ -30,6 +33,9 @@ class Suspicion:
         self.started = started
         self.accusers = {accuser}
         self._min, self._max = suspicion_ticks(settings, members)
+        self._reporters: set[str] = set()
+        public = self._min - reprobes_before_suspicion(settings, members) * settings.probe_interval_ticks
+        self._reported = public * 3 // 4  # the rest allows for gossip, which may have delayed the suspicion
         # Anyone but the suspect and the first accuser can confirm.
         self._expected = max(0, min(settings.suspicion_multiplier - 2, members - 2))
         if settings.suspicion_max_factor <= 1:
@@ -42,8 +48,14 @@ class Suspicion:
         self.accusers.add(accuser)
         return True
 
+    def report_death(self, accuser: str) -> None:
+        """Note that a peer has declared the member dead."""
+        self._reporters.add(accuser)
+
     def deadline(self) -> int:
         """The tick at which the member counts as dead, if nothing changes."""
+        if self._reporters and len(self._reporters | self.accusers) > 1:
+            return self.started + self._reported
         confirmations = len(self.accusers) - 1
         if confirmations >= self._expected:
             return self.started + self._min

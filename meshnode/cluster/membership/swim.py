@@ -5,7 +5,8 @@ Every node holds a table of all members and gossips its changes. The core perfor
 idle core needs a tick once or twice a second. All randomness comes from the injected RNG.
 
 Guarantees. A failure is detected within a few probe intervals and known to all O(log N) gossip rounds later. Per-node
-message rates are independent of N. Slow nodes are rarely declared dead. Members that received the same claims agree.
+message rates are independent of N. Slow nodes are rarely declared dead, and members that stay connected never declare
+each other dead because a third was cut off. Members that received the same claims agree once their suspicions expire.
 
 Member states, where i is the incarnation, which only the member raises:
 
@@ -25,10 +26,11 @@ Example: E is killed and A probes it first. A tick is 100 ms.
          22                                           Suspect(E, by B), …: A's timeout drops to its minimum
          30    gossips Dead(E), also to E             32: all know
 
-Rules. Suspicion needs no majority, but confirmations shorten its timeout (`suspicion`). A node refutes a false claim
-about itself with a higher incarnation and responds to a stale one with its current record. Dead members are retained
-for a day and pinged periodically, so partitions heal without a seed (`failure_detector`). If two processes share an
-identity, the newer one stops.
+Rules. Suspicion needs no majority, but confirmations shorten its timeout (`suspicion`). A member is dead only when the
+local suspicion expires: a peer's Dead claim merely hastens that (`member_view`). A node refutes a false claim about
+itself with a higher incarnation and responds to a stale one with its current record. Dead members are retained for a
+day and pinged periodically, so partitions heal without a seed (`failure_detector`). If two processes share an identity,
+the newer one stops.
 
 Traffic. Probes and gossip are datagrams of at most 1232 bytes, filled with pending updates (`broadcast_queue`). Every
 30 seconds, or sooner while changes keep arriving, a node compares table digests with a random member over the
@@ -225,9 +227,11 @@ class Swim:
                 self._out.append(QueryAnswered(message.number, message.source, payload))
         return self._drain_effects()
 
-    def reached(self, ping: Ping) -> Ack:
-        """Build the ack for a ping received on the coordination channel."""
-        return Ack(ping.sequence, self.me.node_id, self.me.started, self._view.me.load, [self._view.me.alive])
+    def reached(self, ping: Ping) -> tuple[Ack, list[Effect]]:
+        """Handle a ping received on the coordination channel. The ack refutes any claim in it."""
+        self._learn(ping.updates)
+        ack = Ack(ping.sequence, self.me.node_id, self.me.started, self._view.me.load, [self._view.me.alive])
+        return ack, self._drain_effects()
 
     def meet(self, alive: bytes) -> list[Effect]:
         """Apply a seed's record (an encoded Alive).

@@ -1,4 +1,4 @@
-"""SWIM's precedence between claims, checked as a rule and as a merge that must not depend on order."""
+"""SWIM's precedence between claims, checked as a rule and as a merge whose outcome must not depend on order."""
 
 from __future__ import annotations
 
@@ -96,10 +96,11 @@ def claims() -> st.SearchStrategy[Update]:
     )
 
 
-def state_after(updates: list[Update]) -> tuple[int, MemberState, object]:
+def state_after(updates: list[Update], silent_ticks: int = 0) -> tuple[int, MemberState, object]:
     swim = Swim(ME, LAN, random.Random(1))
     for claim in [Alive(OTHER), *updates]:
         swim._view.learn(encode(claim))
+    swim.tick(silent_ticks)
     member = swim.member(OTHER.node_id)
     assert member is not None
     return member.incarnation, member.state, swim.record(OTHER.node_id)
@@ -107,9 +108,18 @@ def state_after(updates: list[Update]) -> tuple[int, MemberState, object]:
 
 @settings(max_examples=60)
 @given(st.lists(claims(), max_size=4))
-def test_member_state_is_independent_of_claim_order(said: list[Update]) -> None:
-    assert len({state_after(list(order))[:2] for order in permutations(said)}) <= 1
+def test_a_silent_member_ends_in_the_same_state_in_any_order_of_claims(said: list[Update]) -> None:
+    assert all(state_after(list(order), 300) == state_after(said, 300) for order in permutations(said))
+
+
+@given(st.lists(claims().filter(lambda claim: not isinstance(claim, Dead)), max_size=4))
+def test_all_other_claims_apply_at_once_in_any_order(said: list[Update]) -> None:
     assert all(state_after(list(order)) == state_after(said) for order in permutations(said))
+
+
+@given(st.lists(claims().filter(lambda claim: not isinstance(claim, Left)), max_size=8))
+def test_no_claims_alone_make_a_member_dead(said: list[Update]) -> None:
+    assert state_after(said)[1] in ("alive", "suspect")
 
 
 @given(st.lists(claims(), max_size=6))

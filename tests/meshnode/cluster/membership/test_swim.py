@@ -300,12 +300,25 @@ def test_expired_client_is_not_reintroduced_by_a_peer(age_s: int, believed: str 
     assert state(swim, client) == believed
 
 
-def test_dead_claim_in_an_exchange_becomes_a_suspicion() -> None:
-    responder, initiator = swim_with(A, B), swim_with(A, B)
-    deliver(responder, Dead(B.node_id, B.incarnation, A.node_id))
-    response, _ = responder.answer_exchange(initiator.offer())
-    initiator.finish_exchange(A.node_id, response)
-    assert state(initiator, B) == "suspect"
+@pytest.mark.parametrize("way", ["gossip", "exchange"])
+def test_a_report_of_a_death_is_sent_to_the_member_and_nowhere_else(way: str) -> None:
+    swim, dead = swim_with(A, B), Dead(B.node_id, B.incarnation, A.node_id)
+    exchange = Exchange(encode(Alive(A)), NO_LOAD, entries=[Entry(encode(Alive(B)), encode(dead), 0, NO_LOAD)])
+    effects = deliver(swim, dead) if way == "gossip" else swim.answer_exchange(exchange)[1]
+    sends = sent(effects + run(swim, 4), Ping | Gossip)
+    assert {one.address for one in sends if encode(dead) in one.message.updates} == {B.address}
+    assert state(swim, B) == "alive"
+
+
+@pytest.mark.parametrize(("reporter", "is_early"), [(A, False), (C, True)])
+def test_a_report_of_a_death_shortens_only_another_accusers_suspicion(reporter: Record, is_early: bool) -> None:
+    swim = swim_with(A, B, C, settings=msgspec.structs.replace(LAN, probe_interval_ticks=1000, buddies=0))
+    swim._prober.probe = lambda *_, **__: None  # so that it is no accuser itself
+    deliver(swim, Suspect(B.node_id, B.incarnation, A.node_id), Dead(B.node_id, B.incarnation, reporter.node_id))
+    swim.tick(1400)
+    assert state(swim, B) == "suspect"
+    swim.tick(200)
+    assert state(swim, B) == ("dead" if is_early else "suspect")
 
 
 def test_an_exchange_of_equal_tables_carries_no_members() -> None:
