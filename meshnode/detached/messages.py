@@ -125,13 +125,17 @@ class LiveProgress(msgspec.Struct):
 
 
 class PollOwner(Request[LiveProgress | None], array_like=True, frozen=True):
-    """Requests a run's progress; None if the node is not working on it. wake: act on the latest record first."""
+    """Requests a run's progress; None if the node is not working on it. wake: act on the latest record first.
+
+    owner: the node to pass the request on to; None if that fails. Releases up to 0.6.0 respond for themselves.
+    """
 
     command: ClassVar[str] = "mesh.detached.poll"
     reply: ClassVar[Any] = LiveProgress | None
 
     run_id: str
     wake: bool = False
+    owner: str = ""
 
 
 class PauseAtBudget(Request[None], array_like=True, frozen=True):

@@ -14,8 +14,10 @@ from typing import Any, Literal, TypeAlias
 import structlog
 from msgspec.structs import replace
 
+from channels.rng import chance
 from channels.text import readable
 from consensus.machines.runs import ACTIVE, ClaimRun, Copy, ReportRun, RunRecord
+from meshnode.core.fan_out import request_all
 from meshnode.core.text.redaction import hide_in_text
 from meshnode.detached.children import pause_job
 from meshnode.detached.copy_writer import CopyWriter
@@ -54,6 +56,7 @@ log = structlog.get_logger("meshnode.detached")
 
 TICK_S = 0.5
 TAKEOVER_S = 5.0  # how long an owner may be silent
+WITNESSES = 3  # nodes that try to reach a silent owner before it is replaced
 REJOIN_S = 30.0  # how long a node that has just started may take to find a job's owner
 RETRY_S = 5.0  # between a node's attempts at a run that it could not continue
 AMEND_S = 20.0
@@ -181,6 +184,10 @@ class RunOwnership:
         return True
 
     async def _on_poll(self, message: PollOwner, _caller: Caller) -> LiveProgress | None:
+        if message.owner not in ("", self._mesh.me.node_id):
+            with suppress(MeshError):
+                return await self._mesh.request(message.owner, message, timeout_s=POLL_S)
+            return None
         if message.wake:
             await self._mesh.state.barrier("linearizable", POLL_S)
             self._reconcile()
@@ -251,8 +258,24 @@ class RunOwnership:
             now = self._mesh.state.machine.runs.get(record.run_id)
             if now is None or now.epoch != record.epoch or now.status not in ACTIVE or not self._may_hold(now):
                 return
-        if not self._is_closed:
+        if await self._is_abandoned(record) and not self._is_closed:
             await self._own(record)
+
+    async def _is_abandoned(self, record: RunRecord) -> bool:
+        """Return whether other nodes cannot find the owner at work either. Raises NoLeader.
+
+        To a node that was cut off, every owner is silent, and its claim would succeed as soon as it returns.
+        """
+        me = self._mesh.me.node_id
+        if record.owner == me:
+            return True
+        await self._mesh.state.barrier("linearizable")
+        live = (one for one in self._mesh.members() if one.role == "node" and one.state in ("alive", "suspect"))
+        others = [one.node_id for one in live if one.node_id not in (me, record.owner)]
+        asked = [record.owner, *chance.sample(others, min(WITNESSES, len(others)))]
+        poll = PollOwner(record.run_id, wake=True, owner=record.owner)  # so an owner without a leader does not count
+        responses = await request_all(self._mesh, asked, poll, timeout_s=POLL_S + TICK_S)
+        return not any(responses.replies.values()) and (bool(responses.replies) or not others)
 
     async def _own(self, seen: RunRecord, amend: Amend | None = None) -> None:
         """Claim a run, execute it if it is active, and make sure that it has two copies."""

@@ -110,3 +110,20 @@ def test_a_job_that_moves_between_workers_keeps_its_copy_on_the_server() -> None
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(Node, "execute", execute)
         run(world.loop, scenario())
+
+
+@pytest.mark.parametrize("seed", range(FIRST_SEED, FIRST_SEED + SEEDS))
+def test_a_healthy_owner_keeps_its_run_whatever_happens_to_another_node(seed: int) -> None:
+    async def scenario() -> None:
+        await world.start()
+        await asyncio.sleep(world.rng.uniform(2, 4))
+        for fault in world.rng.sample(["isolate", "pause", "crash"], 3):
+            holders = (name for name, disk in world.disks.items() if world.record.has_copy_in(disk.id))
+            standby = next(name for name in (*holders, *world.disks) if name != world.record.owner)
+            await world.fault(fault, standby, world.rng.uniform(1, 600 if seed % 10 == 9 else 20))
+            await asyncio.sleep(10)
+        assert len(world.started) == 1
+
+    world = World(seed, "job" if seed % 2 else "evaluation")
+    world.row_s = 60
+    run(world.loop, scenario())
