@@ -253,6 +253,8 @@ class Dispatch:
 
     def _fault(self, error: BaseException) -> FaultError:
         """Count an exception and convert it to an error response."""
+        if isinstance(error, FaultError):  # a responder's expected outcome
+            return error
         if not (isinstance(error, MeshError) and error.reason == Reason.NO_COPY):  # which is routine, and no disk error
             self.failures[category_of(error)] += 1
         return FaultError(redacted_fault(error))

@@ -15,16 +15,20 @@ from typing import TYPE_CHECKING, Any, Protocol, TypeAlias
 import structlog
 from msgspec.structs import replace
 
+from channels.transport import FaultError
 from meshnode.core.fan_out import request_all
 from meshnode.core.serialization import pack, unpack
 from meshnode.core.task_context import tool_depth
+from meshnode.core.tracebacks import redacted_fault
 from meshnode.core.tracing import HEADER, SpanRecorder, traceparent, within
 from meshnode.errors import InvalidInput, MeshError, RemoteError
 from meshnode.evaluation.scheduler.messages import RunTask, TaskReply
 from meshnode.evaluation.single_call import run_program
 from meshnode.mesh import Caller, Member, Mesh, State
+from meshnode.optimization.state_precheck import NO_INPUTS
 from meshnode.programs.roles import Group, Role
 from meshnode.programs.tasks.tool_calls import call_tool, retry_until_known
+from meshnode.recovery import Reason
 from meshnode.state.notify_workers import VariablePusher
 from meshnode.usage import Tally
 from meshnode.workers.ecosystems.calls import EcosystemCalls
@@ -175,7 +179,12 @@ class Ecosystems:
         """Run an ecosystem task, or delegate any other task to the task service."""
         group = self._work.ecosystems.get(task.program)
         if group is None or (task.code is not None and task.code.is_shipped):
-            return await self._work.run(task, caller)
+            try:
+                return await self._work.run(task, caller)
+            except MeshError as error:
+                if task.example == NO_INPUTS and error.reason in (Reason.BAD_INPUTS, Reason.TAKES_NO_STATE):
+                    raise FaultError(redacted_fault(error)) from None  # a build check's result, not counted as an error
+                raise
         await self._hosting.follow(group, self._mesh.me)  # a client runs its own app if nobody else does
         if self._pushing is not None:
             await self._pushing.prepare(task.after, is_required=self._work.needs_variables)
