@@ -18,7 +18,7 @@
 #
 #   kubectl scale statefulset meshnode --replicas=4 && kubectl wait --for=delete pod/meshnode-4 --timeout=180s
 #   kubectl exec meshnode-0 -- meshnode raft remove meshnode-4    # unless `meshnode status` shows no voter down
-#   kubectl delete pvc data-meshnode-4
+#   kubectl delete pvc data-meshnode-4    # never if `raft remove` failed: the mesh may need this volume
 #
 # Use the image from docker/Dockerfile, or derive one that adds your app and sets MESHNODE_APP=app:app.
 apiVersion: v1

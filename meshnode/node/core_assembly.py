@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
+from meshnode.cluster.absent_servers import AbsentServers
 from meshnode.cluster.invitations.service import Issuer
 from meshnode.cluster.membership.live_slots import LiveSlots
 from meshnode.cluster.membership.service import Membership
@@ -62,6 +63,7 @@ class CoreAssembly(msgspec.Struct, frozen=True, kw_only=True):
     name: str
     directory: MemberDirectory
     former_mesh: FormerMesh
+    absent_servers: AbsentServers
     dispatch: Dispatch
     mesh: NodeMesh
     spans: SpanRecorder | None
@@ -143,6 +145,7 @@ class CoreAssembly(msgspec.Struct, frozen=True, kw_only=True):
             bound.network.routes.update(change.member)
             self.mesh.apply(change)
             membership_log.record(change)
+            self.absent_servers.apply(change)
 
         def forgotten(node_id: str) -> None:
             bound.network.routes.forget(node_id)

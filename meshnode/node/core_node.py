@@ -10,13 +10,14 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import Coroutine, Mapping
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, suppress
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Literal, Self
 
 import structlog
 
 from consensus.machines import formats
+from meshnode.cluster.absent_servers import AbsentServers
 from meshnode.core.config.node import Config
 from meshnode.core.config.secrets import secret_values
 from meshnode.core.host import failed_writes
@@ -40,6 +41,7 @@ from meshnode.node.former_mesh import FormerMesh
 from meshnode.node.listeners import Profile
 from meshnode.node.member_directory import MemberDirectory
 from meshnode.node.user_handlers import UserHandler
+from meshnode.state.replication.messages import LocateLeader
 from meshnode.state.variables import serving_declarations
 
 if TYPE_CHECKING:
@@ -50,6 +52,8 @@ if TYPE_CHECKING:
     from meshnode.state.variables import Variables
 
 log = structlog.get_logger("meshnode.node")
+
+_CONFIRM_S = 3.0  # how long a retiring node waits for its successor
 
 
 class CoreNode:
@@ -83,6 +87,9 @@ class CoreNode:
         self.dispatch.admit = self._admission.assembling
         self.mesh = NodeMesh(self.identity.node_id, self.directory, self.dispatch)
         self._failed_writes = failed_writes.FailedWrites()
+        self.absent_servers = AbsentServers(
+            self.config.data_dir if self.config.role == "node" else None, self._failed_writes
+        )
         self._parts: CoreComponents | None = None
         self._stack: AsyncExitStack | None = None
         self._serving = self._joined = False
@@ -146,6 +153,7 @@ class CoreNode:
             name=self.name,
             directory=self.directory,
             former_mesh=self.former_mesh,
+            absent_servers=self.absent_servers,
             dispatch=self.dispatch,
             mesh=self.mesh,
             spans=self.spans,
@@ -164,7 +172,8 @@ class CoreNode:
         """Hand over this node's runs and vote, the first step of `leave`. The last voter keeps its vote if it must.
 
         Return the `durability`, `failure_tolerance` and `voters_down` of the mesh without this node, as in `status`.
-        The result is empty if the node is already offline, or has no other node to leave behind.
+        `needed_by` names the nodes that may still need its data: none after a confirmed handover, and otherwise all
+        that have not retired. The result is empty if the node is already offline, or has no other node to leave behind.
         Unless forced, raises Unreachable and keeps serving if no other node can take a run's only copy.
         """
         if self._parts is not None and not self._left.is_set():
@@ -175,10 +184,34 @@ class CoreNode:
         if self._parts is None or self._left.is_set():
             return {}
         remaining = await self._parts.retire()
-        if not any(member.role == "node" and member.node_id != self.node_id for member in self.members()):
+        others = [member for member in self.members() if member.role == "node" and member.node_id != self.node_id]
+        if not others and not self.absent_servers.names:
             return {}
         log.info("retiring from the mesh", remaining=remaining["durability"])
-        return remaining
+        present = [one.name for one in others if one.state in ("alive", "suspect") and not one.retiring]
+        needed_by = sorted({*present, *self.absent_servers.names})
+        return remaining | {"needed_by": [] if needed_by and await self._is_replaced(remaining) else needed_by}
+
+    async def _is_replaced(self, remaining: Mapping[str, Any]) -> bool:
+        """Whether another leader has committed a configuration without this node's vote.
+
+        This node's own view is not enough: it includes uncommitted changes, and voters that have just died.
+        """
+        if self.name in remaining["voters_down"]:
+            return False
+        if self.config.role == "client" or self.config.data_dir is None:  # it stores no log
+            return True
+        with suppress(TimeoutError):
+            async with asyncio.timeout(_CONFIRM_S):
+                while remaining["durability"] and remaining["failure_tolerance"] >= 0:
+                    for voter in set(self._running().replication.status().voters) - {self.node_id}:
+                        with suppress(MeshError):
+                            view = await self.mesh.request(voter, LocateLeader(), timeout_s=_CONFIRM_S / 3)
+                            is_committed = view.leader == voter and view.commit_index >= view.configuration_index
+                            if is_committed and self.node_id not in view.voters:
+                                return True
+                    await asyncio.sleep(0.05)
+        return False
 
     async def drain(self) -> None:
         """Reject new work, finish running work within `drain_timeout_s`, and go offline.

@@ -126,8 +126,38 @@ def test_the_only_voter_says_how_to_return_until_it_is_the_last_node(machines: l
     assert "you can delete" in box("down --leave")
     wait_until(lambda: server.alive() == ["server"], "the box to leave")
     output = server("down --leave")
-    assert "server was the only voter and the last running node" in output
+    assert "server was the only voter and the last node" in output
     assert "you can delete" in output
+
+
+def test_data_is_needed_while_another_server_is_only_stopped(machines: list[Machine]) -> None:
+    server, box, laptop = machines
+
+    def leave_and_return() -> None:
+        output = server("down --leave")
+        assert "you can delete" not in output
+        assert "raft remove" not in output, "it cannot work without the only voter"
+        move, start = output.rpartition("run: ")[2].split(" && meshnode ")
+        subprocess.run(["sh", "-c", move], check=True)
+        server(start)
+
+    server(f"up {server.flags}")
+    box(f"join {server.json('invite')['token']} {box.flags}")
+    key, seed = server.home / ".local/state/meshnode/mesh/mesh.key", f"127.0.0.1:{server.flags.split()[-1]}"
+    assert laptop.json(f"up --client --mesh-key {key} --seed {seed} {laptop.flags}")["role"] == "client"
+    laptop("down")
+    assert "you can delete" in laptop("down --leave")
+    server("down")
+    leave_and_return()
+    wait_until(lambda: server.alive() == box.alive() == ["box", "server"], "both to meet again")
+    box("down")
+    leave_and_return()
+    leave_and_return()  # after its restart, the server no longer lists the box
+    box("up")
+    box("vars register x int 1")
+    box("down")
+    server("raft remove box")
+    assert "you can delete" in server("down --leave")
 
 
 ASK = """

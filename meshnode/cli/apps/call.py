@@ -76,7 +76,11 @@ def leave(force: bool, node: MeshConnection, as_json: bool) -> None:
     settings = get(found, "/config")["values"]
     limit_s = 30.0 + max(settings.get("drain_timeout_s", 0.0), settings.get("leave_timeout_s", 0.0))
     departure = retire(found, force=force)
-    if not as_json:  # print now: in a container, this command ends with the node
+    if as_json:  # print now: in a container, this command ends with the node
+        print_json(
+            {"left": departure.name, **departure.remaining} | ({"keeps_vote": True} if departure.keeps_vote else {})
+        )
+    else:
         departure.report()
     # Wait for a local node to exit, so that the next command can reuse its ports and data directory.
     deadline = time.monotonic() + limit_s
@@ -84,9 +88,7 @@ def leave(force: bool, node: MeshConnection, as_json: bool) -> None:
         if time.monotonic() > deadline:
             raise MeshTimeout(f"{departure.name} (pid {found.pid}) has not left after {limit_s:g} s; see its log")
         time.sleep(0.02)
-    if as_json:
-        print_json({"left": departure.name, **departure.remaining})
-    else:
+    if not as_json:
         print_status(f"{departure.name} has {'stopped' if departure.keeps_vote else 'left'}")
 
 

@@ -50,6 +50,9 @@ C = TypeVar("C", bound=Callable[..., Any])
 
 _VOTE_S = 5.0
 _ALL_FLAGS = "It also takes the other flags of `meshnode start`."
+_client_option = click.option(
+    "--client", is_flag=True, help="Only submit work and use models, as on a laptop. Nothing runs here."
+)
 
 
 def _run_options(command: C) -> C:
@@ -60,19 +63,20 @@ def _run_options(command: C) -> C:
 
 @click.command(cls=SetupCommand, epilog=_ALL_FLAGS)
 @accept_apps_option
+@_client_option
 @click.option(
     "--unset", metavar="NAME", multiple=True, help="Drop a saved flag or variable, such as accept-apps; repeatable."
 )
 @_run_options
-def up(unset: tuple[str, ...], service: bool, foreground: bool, as_json: bool, **flags: Any) -> None:
+def up(client: bool, unset: tuple[str, ...], service: bool, foreground: bool, as_json: bool, **flags: Any) -> None:
     """Start this machine's node in the background.
 
     The first time, this founds a mesh, or joins one with --seed and --mesh-key. The node offers the models of local
     vLLM, llama.cpp and Ollama servers. Flags, API keys and base URLs are saved: a later `up` starts the node as before,
     and restarts it if one of them, a settings file or the installed meshnode has changed.
     """
-    before = _load()
-    launch = _Launch.checked(before, given_flags(flags), unset, service=service, foreground=foreground)
+    before, given = _load(), given_flags(flags) | ({"role": "client"} if client else {})
+    launch = _Launch.checked(before, given, unset, service=service, foreground=foreground)
     node = None if foreground else serving_node(launch.saved)
     if node is not None:
         changes = changes_since_start(launch.saved, launch.config)
@@ -145,7 +149,7 @@ def _start_as_before(before: SavedMesh, failed: SavedMesh) -> bool:
 @click.command(cls=SetupCommand, epilog=_ALL_FLAGS)
 @click.argument("token", required=False, metavar="TOKEN")
 @accept_apps_option
-@click.option("--client", is_flag=True, help="Only submit work and use models, as on a laptop. Nothing runs here.")
+@_client_option
 @click.option("--address", metavar="HOST[:PORT]", help="The inviter's address from here [the one in the token].")
 @_run_options
 def join(
@@ -220,22 +224,22 @@ def down(leave: bool, force: bool, as_json: bool) -> None:
         refuse_if_runs_are_stored(saved.mesh_id)
     departure = retire(node, force=force) if leave and node is not None else None
     was_running = stop_node(saved, service) or node is not None
+    # A stopped node with a log cannot hand over its vote, or learn whether it still has one.
+    keeps_vote = leave and ((saved.data_dir / "raft").exists() if departure is None else departure.keeps_vote)
     archive = saved.archive(time.strftime("left-%Y%m%d-%H%M%S")) if leave else None
-    keeps_vote = departure is not None and departure.keeps_vote
     if as_json:
         outcome = {"stopped": was_running, "archive": archive and str(archive)}
         print_json(outcome | {"keeps_vote": True} if keeps_vote else outcome)
     elif archive is None:
         print_status(f"the node {'has stopped' if was_running else 'was not running'}; `meshnode up` starts it again")
     else:
-        could_vote = saved.settings.get("role") != "client"
-        if could_vote and departure is not None:
+        if departure is not None and (keeps_vote or saved.settings.get("role") != "client"):
             departure.report()
-        elif could_vote:
-            print_status("the node was not running, so if it had a vote, run `meshnode raft remove` on another machine")
+        elif keeps_vote:
+            print_status("the node was not running, so it handed over nothing; to retire it, start it and leave again")
         if keeps_vote:
             undo = f"mv {shlex.quote(str(archive))}/* {shlex.quote(str(saved.directory))} && meshnode up"
-            print_status(f"the mesh still needs the key and data in {archive}; to start this node again, run: {undo}")
+            print_status(f"the mesh may need the key and data in {archive}; to start this node again, run: {undo}")
         else:
             print_status(f"this machine has left the mesh; its key and data are in {archive}, which you can delete")
 

@@ -52,6 +52,8 @@ async def change_configuration(request: Request) -> Response:
         await node.mesh.request(leader, RaftAdminRequest(body.op, target), timeout_s=10.0)
     if copies is not None and target in copies.holders():
         await copies.wait_until_replaced(target)
+    if body.op == "remove" and target in members:
+        node.absent_servers.discard(members[target].name)
     status = node.status()
     shown = ("leader", "term", "voters", "learners", "durability")
     return json_response({key: status.get(key) for key in shown} | {"node": target})
