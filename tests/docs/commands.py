@@ -38,6 +38,8 @@ these that applies:
 
 - For `--node` on another machine, see [operating.md](operating.md#ports-and-addresses). `--tls-ca FILE` names the
   issuer of its certificate.
+- If several nodes of the mesh run here, `status`, `health` and `tools` show the first and name it. A command that
+  changes one node, such as `leave`, needs `--node`.
 - With `--seed`, `--mesh-key FILE` defaults to the key of a local node in that mesh, or of the saved mesh.
 - `leave`, `keys reload`, `models reload`, `models key shared` and `models env` need the HTTP port of a running node,
   so their `--seed` must be a node on this machine.

@@ -13,6 +13,7 @@ from meshnode.cli.connection.flags import host_option, mesh_options
 from meshnode.cli.connection.http_client import get
 from meshnode.cli.connection.mesh_connection import MeshConnection
 from meshnode.core.channel_drops import lost_messages
+from meshnode.core.host.node_registry import running
 from meshnode.core.host.setup_advice import start_with
 
 _on = host_option("The node, by name or id [the local node, or the seed].")
@@ -147,7 +148,11 @@ def tools(host: str | None, node: MeshConnection, as_json: bool) -> None:
 
 def _report_of(node: MeshConnection, host: str | None, report: str) -> Any:
     """Return one node's status, health or tools, through another node if necessary."""
-    target, host = node.route_to(host)
+    if host is None and not node.is_explicit and len(running()) > 1:
+        target = node.any_node()
+        print_status(f"showing {target.name}, one of several nodes on this machine; choose another with --node NAME")
+    else:
+        target, host = node.route_to(host)
     return get(target, f"/{report}" if host is None else f"/members/{quote(host, safe='', errors='replace')}/{report}")
 
 

@@ -57,7 +57,12 @@ async def test_mesh_wide_commands_use_any_local_node(meshnode: CommandLine, node
         of_the_mesh = "advice, app list, models, models env, models limit, raft add node-b, reload --all, spend"
         for command in of_the_mesh.split(", "):
             assert "nodes match" not in (await meshnode.run(*command.split())).err, command
-        for command in ("reload", "models reload", "status"):
+        for command in ("status", "health", "tools"):
+            outcome = await meshnode.run(command, "--json")
+            assert outcome.json is not None
+            assert "showing node-a" in outcome.err, command
+            assert not (await meshnode.run(command, "--json", "--node", "node-a")).err
+        for command in ("reload", "models reload", "leave"):
             assert "2 nodes match" in (await meshnode.run(*command.split())).error, command
 
 
