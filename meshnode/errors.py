@@ -10,6 +10,8 @@
     ├── MeshTimeout          no response in time (also a TimeoutError)
     ├── UnknownMethod        the peer has no such handler, program, tool or metric
     ├── InvalidInput         a value failed validation
+    │   ├── NameTaken        another session holds a variable of that name
+    │   └── SessionEnded     the session has ended; nothing was written
     ├── TooLarge             a value exceeds a limit and was not sent
     ├── RemoteError          user code on the peer raised an exception
     ├── WorkerCrashed        user code crashed its worker process too often
@@ -51,11 +53,13 @@ __all__ = [
     "MeshError",
     "MeshTimeout",
     "Missing",
+    "NameTaken",
     "NoLeader",
     "NoWorker",
     "OutcomeUnknown",
     "Overloaded",
     "RemoteError",
+    "SessionEnded",
     "SnapshotDamaged",
     "StorageError",
     "StorageFull",
@@ -199,6 +203,19 @@ class InvalidInput(MeshError):
     category = Category.REQUEST
     http_status = 400
     advice = "Change the value; the message names it and the rule."
+
+
+class NameTaken(InvalidInput):
+    """Another session holds a variable of that name."""
+
+    category = Category.BUSY
+    advice = "Register it again once that session has ended."
+
+
+class SessionEnded(InvalidInput):
+    """The session has ended, so nothing was written or started."""
+
+    advice = "Stop the work that depended on it, and open a new session."
 
 
 class TooLarge(MeshError):

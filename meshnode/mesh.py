@@ -128,6 +128,7 @@ class State(Protocol):
     # The log index and version of this node's latest acknowledged write, which may not be applied locally yet.
     written_index: int
     written_version: int
+    log_time_lag_s: float  # how far log time may lag when a command is applied, and so jump soon afterward
 
     async def reach(self, index: int, timeout_s: float = 10.0) -> None:
         """Wait until the entry at `index` is applied. Raises NoLeader."""

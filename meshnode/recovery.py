@@ -125,6 +125,7 @@ class Reason(enum.StrEnum):
     BAD_PREDICTION = "bad_prediction"  # the program ran, and its result cannot be serialized
     BAD_STATE = "bad_state"
     BUILD_FAILED = "build_failed"
+    CONFLICT = "conflict"  # the write contradicts the current shared state
     DAMAGED = "damaged"  # stored data is corrupt or lost, so a retry does not help
     FILE_REPLACED = "file_replaced"  # the parts of a job's stored file no longer have its content
     NEEDS_UPGRADE = "needs_upgrade"  # a replica's release does not know the command

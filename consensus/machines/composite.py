@@ -21,7 +21,8 @@ replicated time with its own monotonic clock:
     at the start of a term       base_ms = machine.log_ms;  base_s = clock()
     each Advance                 Advance(base_ms + int((clock() - base_s) * 1000))
 
-So wall clocks never affect expiry, and a leader change can only extend a session.
+So wall clocks never affect expiry, and a leader change can only extend a session. A renewal counts from the last
+Advance before it, which is at most 100 ms old.
 
 The machine is deterministic: the same entries yield the same results and snapshot bytes. It never iterates over a set,
 reads a clock, or puts text from a library or Python in a result. Nesting depth is checked explicitly
@@ -30,6 +31,7 @@ reads a clock, or puts text from a library or Python in a result. Nesting depth 
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
 import itertools
 import struct
@@ -42,7 +44,7 @@ from consensus.bft.certificate import Verify
 from consensus.decode_errors import UNDECODABLE
 from consensus.errors import ConsensusError
 from consensus.machines import api_keys, formats, ledger, promotions, rounds, runs, sessions, variables
-from consensus.machines.values import Json, Refusal, RefusedByRule, refuse
+from consensus.machines.values import MAX_NAME_LENGTH, Json, Refusal, RefusedByRule, refuse
 from consensus.nested_msgpack import MALFORMED, MAX_NESTING, decode, is_too_deep
 from consensus.raft import client_sessions as clients
 
@@ -129,6 +131,11 @@ _command_decoder: msgspec.msgpack.Decoder[Any] = msgspec.msgpack.Decoder(
     | api_keys.Command
     | promotions.Command
 )
+_fenced_decoder: msgspec.msgpack.Decoder[variables.Fenced] = msgspec.msgpack.Decoder(variables.Fenced)
+_FENCED_PREFIXES = tuple(  # the header of an array with the tag and all fields, and the tag
+    bytes([0x91 + len(kind.__struct_fields__)]) + _encoder.encode(kind.__struct_config__.tag)
+    for kind in variables.FENCED
+)
 _set_decoder = msgspec.msgpack.Decoder(variables.Set)
 _sets_decoder = msgspec.msgpack.Decoder(variables.Sets)
 _written_all_decoder = msgspec.msgpack.Decoder(variables.WrittenAll)
@@ -136,6 +143,7 @@ _SET_PREFIX = _encoder.encode(variables.Set("", 0))[:5]  # an array of seven, ta
 _result_decoder: msgspec.msgpack.Decoder[Any] = msgspec.msgpack.Decoder(Result)
 _advance_decoder = msgspec.msgpack.Decoder(Advance)
 _SETS_PREFIX = _encoder.encode(variables.Sets("", [], "", []))[:6]  # an array of five, tagged "sets"
+_PLAIN_PREFIXES = (_SET_PREFIX, _SETS_PREFIX)
 _ADVANCE_PREFIX = _encoder.encode(Advance(0))[:2]  # an array of two, tagged 3
 _header_decoder = msgspec.msgpack.Decoder(_Header)
 _sessions_decoder = msgspec.msgpack.Decoder(list[sessions.Session])
@@ -151,7 +159,10 @@ encode_command: Callable[[Command], bytes] = _encoder.encode
 
 def decode_command(data: bytes) -> Command:
     """Decode the result of `encode_command`. Raises msgspec.DecodeError."""
-    command: Command = _command_decoder.decode(data)
+    if data.startswith(_FENCED_PREFIXES):
+        with contextlib.suppress(*MALFORMED):  # a last field that is no session id is ignored, as in earlier releases
+            return decode(_fenced_decoder, data)
+    command: Command = decode(_command_decoder, data)
     return command
 
 
@@ -186,15 +197,20 @@ def encode_advance(log_ms: int) -> bytes:
     return _encoder.encode(Advance(log_ms))
 
 
-def format_needed(entry: bytes) -> int:
-    """Return the state format that an entry's command needs."""
-    command = clients.command_in(entry)
-    if command is None or command.startswith((_SET_PREFIX, _SETS_PREFIX)):
-        return formats.FIRST
-    try:
-        return formats.needed_by(decode(_command_decoder, command))
-    except MALFORMED:
-        return formats.FIRST
+def formats_wanted(entries: Iterable[bytes]) -> set[int]:
+    """Return the state formats that the entries' commands need to take full effect. Plain Sets add none."""
+    wanted = set()
+    for data in map(clients.command_in, entries):
+        if data is None or data.startswith(_PLAIN_PREFIXES):
+            continue
+        try:
+            command = decode_command(data)
+        except MALFORMED:
+            continue
+        wanted.add(formats.needed_by(command))
+        if isinstance(command, variables.FENCED):
+            wanted.add(formats.FENCING)
+    return wanted
 
 
 def nests_too_deep(entry: bytes) -> bool:
@@ -205,7 +221,7 @@ def nests_too_deep(entry: bytes) -> bool:
     if command is None:
         return is_too_deep(entry)
     # These prefixes fix the field count, so the decoder has no unknown fields to skip.
-    return not command.startswith((_SET_PREFIX, _SETS_PREFIX)) and is_too_deep(command)
+    return not command.startswith(_PLAIN_PREFIXES) and is_too_deep(command)
 
 
 #: Decodes `clients.Applied.result`; raises msgspec.DecodeError.
@@ -223,7 +239,7 @@ class Machine:
     signatures. Rounds are rejected without it, so either all replicas or none must have it.
 
     After `restore`, `jumped_from` is the previous index and `gone` lists the detectable variable removals, for
-    watchers.
+    watchers. `fenced_index` is the last entry whose fence rejected its write, or 0; snapshots omit it.
     """
 
     def __init__(self, *, limit_clients: int = 4096, limit_answers: int = 4096, verify: Verify | None = None) -> None:
@@ -233,6 +249,7 @@ class Machine:
         self.format = formats.FIRST
         self.is_watched = True
         self.jumped_from = 0
+        self.fenced_index = 0
         self.gone: list[variables.Change] = []
         self.variables = variables.Variables()
         self.sessions = sessions.Sessions()
@@ -289,7 +306,7 @@ class Machine:
         elif isinstance(command, promotions.COMMANDS):
             refusal = self.promotions.check(command)
         else:
-            refusal = self.variables.check(command) or self._without_session(command)
+            refusal = self._without_session(command) or self.variables.check(command)
         if refusal is not None:
             raise RefusedByRule(refusal)
 
@@ -438,7 +455,7 @@ class Machine:
                 if change is not None:
                     self._changes.append(change)
                 return _encoder.encode(result)
-            command = decode(_command_decoder, data)
+            command = decode_command(data)
         except MALFORMED:  # msgspec's error text varies between versions
             return _encoder.encode(refuse("command", "malformed", "this release cannot decode it").refusal)
         early = formats.too_early(self.format, command)
@@ -459,8 +476,10 @@ class Machine:
             return _encoder.encode(self.api_keys.apply(command))
         if isinstance(command, promotions.COMMANDS):
             return _encoder.encode(self.promotions.apply(command))
-        refusal = self._without_session(command) if isinstance(command, variables.Register) else None
+        refusal = self._without_session(command)
         if refusal is not None:
+            if isinstance(command, variables.FENCED):
+                self.fenced_index = index
             return _encoder.encode(refusal)
         result, change = self.variables.apply(version, self.log_ms, command)
         if change is not None:
@@ -509,8 +528,15 @@ class Machine:
         self.version = max(self.version, version + len(removed) - 1)
 
     def _without_session(self, command: variables.Command) -> Refusal | None:
-        """Reject a variable whose owning session does not exist, because nothing would ever remove it."""
-        if type(command) is not variables.Register or command.declaration.session is None:
+        """Reject a write through an ended session, and a variable of one, which nothing would ever remove."""
+        if (
+            isinstance(command, variables.FENCED)
+            and self.format >= formats.FENCING
+            and self.sessions.get(command.session) is None
+        ):
+            name = command.declaration.name if isinstance(command, variables.Register) else command.name
+            return refuse(name[:MAX_NAME_LENGTH], "session", "the writer's session has ended; open a new one").refusal
+        if not isinstance(command, variables.Register) or command.declaration.session is None:
             return None
         if self.sessions.get(command.declaration.session) is not None:
             return None

@@ -20,6 +20,9 @@ To add a command type:
     2. Append its state to the end of the snapshot, and write and restore it only from that format on, so that
        snapshots in earlier formats stay byte-identical.
     3. Handle rejection by the rule "format": report the nodes to upgrade (`Member.format`) or work without it.
+
+Fenced writes (variables.py) are the exception. Every release can decode them, so they are never rejected as too early:
+below FENCING, every replica applies them without their fence.
 """
 
 from __future__ import annotations
@@ -49,8 +52,11 @@ SINCE: dict[type, int] = {
     Json: 6,  # as the initial value of a Register
 }
 
+#: The format from which a fenced write is rejected if its session has ended.
+FENCING = 7
+
 #: The newest format that this release supports.
-NEWEST = max(SINCE.values(), default=FIRST)
+NEWEST = max(FENCING, *SINCE.values())
 
 
 class RaiseFormat(msgspec.Struct, array_like=True, frozen=True, tag=5):
@@ -81,7 +87,7 @@ def too_new(found: int) -> str:
 
 def needed_by(command: Any) -> int:
     """Return the format that a command needs."""
-    is_json = type(command) is variables.Register and type(command.declaration.initial) is Json
+    is_json = isinstance(command, variables.Register) and type(command.declaration.initial) is Json
     return SINCE.get(Json if is_json else type(command), FIRST)
 
 

@@ -17,7 +17,7 @@ in between.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import chain, islice, repeat
 from math import isnan
 from typing import Annotated, Any, Literal, TypeAlias, cast
@@ -110,6 +110,46 @@ class Compare(msgspec.Struct, array_like=True, frozen=True, tag="compare"):
 
 
 Command: TypeAlias = Register | Unregister | Set | Compare
+
+
+# Fenced commands apply only while their session exists. Each keeps its base's tag and appends the session's id, which
+# earlier releases ignore. They would skip a command with a new tag, and their copies would miss the write.
+
+
+class FencedRegister(Register, frozen=True, tag="register"):
+    """A Register through a session that does not own the variable."""
+
+    session: str = ""
+
+
+class FencedUnregister(Unregister, frozen=True, tag="unregister"):
+    """An Unregister through a session."""
+
+    session: str = ""
+
+
+class FencedSet(Set, frozen=True, tag="set"):
+    """A Set through a session."""
+
+    session: str = ""
+
+
+class FencedCompare(Compare, frozen=True, tag="compare"):
+    """A Compare through a session."""
+
+    session: str = ""
+
+
+Fenced: TypeAlias = FencedRegister | FencedUnregister | FencedSet | FencedCompare
+FENCED = (FencedRegister, FencedUnregister, FencedSet, FencedCompare)
+_FENCED_BY_BASE: dict[type | None, Callable[..., Fenced]] = {kind.__base__: kind for kind in FENCED}
+
+
+def fenced(command: Command, session: str) -> Command:
+    """Return a command that applies only while the session exists."""
+    if isinstance(command, Register) and command.declaration.session == session:
+        return command  # every format rejects a variable whose owner has ended
+    return _FENCED_BY_BASE[type(command)](*msgspec.structs.astuple(command), session)
 
 
 class Written(msgspec.Struct, array_like=True, frozen=True, tag="written", gc=False):

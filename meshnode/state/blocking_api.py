@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
 import sys
 from collections.abc import Mapping
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from types import TracebackType
 from typing import Any, TypeVar
 
@@ -116,8 +117,18 @@ class BlockingSession:
 
     @property
     def alive(self) -> bool:
-        """Whether the session is active in this node's copy of the state."""
+        """Whether this process holds the session; see `Session.alive`."""
         return self._session.alive
+
+    def wait_ended(self, timeout_s: float | None = None) -> bool:
+        """Wait until `alive` is false, for at most `timeout_s`. Return whether the session has ended."""
+
+        async def wait() -> None:
+            await asyncio.wait_for(self._session.wait_ended(), timeout_s)
+
+        with suppress(TimeoutError, Closed):
+            self._run(wait())
+        return not self.alive
 
     @property
     def key(self) -> str:

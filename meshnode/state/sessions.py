@@ -1,11 +1,19 @@
-"""Sessions: scopes whose variables are removed when the work ends or its node dies.
+"""Sessions: leases whose variables are removed when the work ends or its node dies.
 
     async with node.session(ttl_s=30) as session:
         await session.variables.register("attempt", int, 0)      # mesh-wide, until the session ends
         await session.variables.set("attempt", 1)
 
 A session is renewed in the background. It ends when its block exits, or after `ttl_s` seconds of log time without a
-renewal. Its variables are removed atomically with it.
+renewal. Its variables are removed atomically with it, and the state machine rejects its later writes (fencing).
+
+The holder gives up first, by its own clock (Gray and Cheriton, "Leases", SOSP 1989):
+
+    the holder      sends a renewal ........................ `alive` turns false
+    the mesh            applies it ..................................... expires the session
+
+The holder counts from when it sent the last confirmed renewal. It deducts `State.log_time_lag_s`, by which the mesh may
+date that renewal too early, and a margin for clocks that run at different rates.
 
 The session id is secret, because it allows ending the session. Programs called within the block identify the session by
 `key` and see the latest values of its variables on any node.
@@ -16,6 +24,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import hashlib
+import math
 import secrets
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack
@@ -23,16 +32,21 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any
 
 import structlog
+from msgspec.structs import replace
 
+from consensus.machines import formats
+from consensus.machines.composite import Result
 from consensus.machines.sessions import Renew, Start, Stop
 from consensus.machines.sessions import Sessions as SessionTable
+from consensus.machines.variables import Command, fenced
 from meshnode.core.cleanup import uninterrupted
+from meshnode.core.lease_clock import lease_clock as _clock
 from meshnode.core.serialization import pack
 from meshnode.core.task_context import current_session
-from meshnode.errors import InvalidInput, MeshError, NoLeader
+from meshnode.errors import Closed, InvalidInput, MeshError, NoLeader, OutcomeUnknown, SessionEnded
 from meshnode.mesh import State
 from meshnode.state.json_values import for_reader
-from meshnode.state.variables import OWN_WRITES_S, Variables
+from meshnode.state.variables import OWN_WRITES_S, WRITE_TIMEOUT_S, Variables
 
 if TYPE_CHECKING:
     from meshnode.state.variable_declarations import Variable
@@ -41,6 +55,10 @@ log = structlog.get_logger("meshnode.sessions")
 
 RENEWALS_PER_TTL = 3.0  # renewals per TTL
 STOP_S = 2.0
+RETRY_S = 0.1  # after a renewal or a release has failed
+CHECK_S = 0.25  # the event loop's timers stand still during a suspension, so the lease clock is polled
+CLOCK_RATE_MARGIN = 0.05  # the holder's clock may be this much slower than the mesh's
+MAX_LAG_SHARE = 0.1  # of the TTL; where log time lags by more, the mesh is asked for a longer TTL
 
 
 def key_of(session_id: str) -> str:
@@ -52,6 +70,7 @@ class Session:
     """A single-use scope for one piece of work: `async with node.session() as session`.
 
     `variables` works like `node.variables`, but variables registered through it are removed when the session ends.
+    From then on, every write through it raises SessionEnded.
     """
 
     def __init__(
@@ -65,13 +84,36 @@ class Session:
         self._id = secrets.token_hex(16)
         self._renewing: asyncio.Task[None] | None = None
         self._started = False
+        self._lease_s = 0.0  # how long a confirmed renewal lasts here
+        self._sent_at = -math.inf  # when the last confirmed renewal was sent
+        self._is_due = asyncio.Event()  # for a renewal
+        self._lifetime = state.freshness.lifetime.child()  # closed on the loop; any thread may set `_has_ended`
+        self._has_ended = False
+        self._has_resigned = False  # it was stopped while alive
+        self._was_seen = False  # in the local copy, which may lag at first
         self._here = ExitStack()
         self._packed: tuple[int, bytes | None] = -1, None  # cache: (log index, packed values)
 
     @property
     def alive(self) -> bool:
-        """Whether the session is active in this node's copy of the state. False once it has ended or expired."""
-        return self._state.machine.sessions.get(self._id) is not None
+        """Whether this node holds the session. It turns false for good, before the mesh can expire the session."""
+        if self._renewing is None:
+            return False
+        was_seen = self._was_seen  # read first, because another thread may apply the Start meanwhile
+        if self._state.machine.sessions.get(self._id) is not None:
+            self._was_seen = True
+        elif was_seen:
+            self._has_ended = True
+        if self._left_s <= 0 or self._lifetime.is_closed:
+            self._has_ended = True
+        return not self._has_ended
+
+    async def wait_ended(self) -> None:
+        """Wait until `alive` is false: the session was stopped or could not be renewed, or its node has stopped."""
+        if self.alive:
+            with contextlib.suppress(Closed):
+                async with self._lifetime.guard():
+                    await asyncio.Future()
 
     @property
     def key(self) -> str:
@@ -79,7 +121,9 @@ class Session:
         return key_of(self._id)
 
     async def catch_up(self) -> None:
-        """Wait, with a timeout, until `values` reflects this node's writes."""
+        """Wait, with a timeout, until `values` reflects this node's writes. Raises SessionEnded if it was lost."""
+        if self._renewing is not None and not self._has_resigned:  # a task may outlast the block that created it
+            self._live_id()
         with contextlib.suppress(NoLeader):
             await self._state.reach(self._state.written_index, OWN_WRITES_S)
 
@@ -116,25 +160,28 @@ class Session:
         self._state.follow()
         if (refusal := SessionTable().check(begin)) is not None:  # only the arguments: the local copy may lag
             raise InvalidInput(refusal.message)
-        await self._state.propose(begin)
+        lag_s = self._state.log_time_lag_s
+        begin = replace(begin, ttl_ms=max(begin.ttl_ms, int((self._ttl_s * (1 - MAX_LAG_SHARE) + lag_s) * 1000)))
+        self._lease_s = (begin.ttl_ms / 1000 - lag_s) * (1 - CLOCK_RATE_MARGIN)
+        for _ in range(2):  # the first may have used up its lease while it waited for a leader
+            self._sent_at = _clock()
+            await self._state.propose(begin)
+            if not self._needs_renewal:
+                break
         self._sessions.opened.add(self)
-        self._renewing = asyncio.get_running_loop().create_task(self._renew())
-        if not self.alive:  # the local copy lags
+        self._renewing = asyncio.get_running_loop().create_task(self._renew_and_release())
+        self._check_lease()
+        if self.alive and not self._was_seen:
             with contextlib.suppress(MeshError):
                 await self._state.barrier("linearizable")
 
     async def stop(self) -> None:
-        """End the session and remove its variables. Without a leader, it expires after `ttl_s` instead."""
-        if self not in self._sessions.opened:
+        """End the session and remove its variables. Without a leader, the removal continues in the background."""
+        if self._renewing is None:
             return
-        self._sessions.opened.discard(self)
-        assert self._renewing is not None
-        self._renewing.cancel()
-        await asyncio.wait([self._renewing])
-        with contextlib.suppress(MeshError):
-            await self._state.propose(Stop(self._id), STOP_S)
-            if self.alive:  # the local copy lags and would still show the session's variables
-                await self._state.barrier("linearizable", STOP_S)
+        self._has_resigned |= self.alive
+        self._lifetime.close()
+        await asyncio.wait([self._renewing], timeout=STOP_S)
 
     async def __aenter__(self) -> Session:
         await self.start()
@@ -150,17 +197,93 @@ class Session:
     def __repr__(self) -> str:
         return f"<session of {self._ttl_s:g} s>"
 
-    async def _renew(self) -> None:
-        pause = self._ttl_s / RENEWALS_PER_TTL
-        while True:
-            await asyncio.sleep(pause)
+    @property
+    def _left_s(self) -> float:
+        return self._sent_at + self._lease_s - _clock()
+
+    @property
+    def _needs_renewal(self) -> bool:
+        return _clock() - self._sent_at >= self._ttl_s / RENEWALS_PER_TTL
+
+    def _live_id(self) -> str:
+        """Return the session's id. Raises SessionEnded, or Closed if the node has stopped."""
+        if self.alive:
+            return self._id
+        self._state.freshness.lifetime.check()
+        if self._renewing is None:
+            raise SessionEnded("the session has not started; use it in a `with` block")
+        raise SessionEnded(f"session {self.key} has ended; stop the work that depended on it, and open a new session")
+
+    async def _propose(self, command: Command, timeout_s: float) -> Result:
+        """Propose a write that applies only while the session exists."""
+        command = fenced(command, self._live_id())
+        try:
+            if self._state.machine.format >= formats.FENCING:
+                return await self._state.propose(command, timeout_s)
             try:
-                await self._state.propose(Renew(self._id), pause)
-            except InvalidInput as error:
-                log.warning("a session expired before it could be renewed", error=str(error))
-                return
+                async with self._lifetime.guard():  # the mesh may ignore the fence, so never resend after the end
+                    return await self._state.propose(command, timeout_s)
+            except Closed:
+                if not self._lifetime.is_closed:
+                    raise
+                raise OutcomeUnknown("the session ended during the write; read before writing again") from None
+        except SessionEnded:
+            self._lifetime.close()
+            raise
+
+    def _check_lease(self) -> None:
+        """Trigger a renewal or the end when it is time, and schedule the next check."""
+        if not self.alive:
+            self._lifetime.close()
+            return
+        if self._needs_renewal:
+            self._is_due.set()
+        asyncio.get_running_loop().call_later(min(CHECK_S, self._ttl_s / 10, self._left_s), self._check_lease)
+
+    async def _renew_and_release(self) -> None:
+        try:
+            with contextlib.suppress(Closed):
+                async with self._state.freshness.lifetime.guard():
+                    with contextlib.suppress(Closed, SessionEnded):
+                        async with self._lifetime.guard():
+                            await self._renew()
+                    self._lifetime.close()
+                    if not self._has_resigned:
+                        log.warning("a session has ended because it could not be renewed in time", session=self.key)
+                    await self._release()
+        finally:
+            self._lifetime.close()
+            self._sessions.opened.discard(self)
+
+    async def _renew(self) -> None:
+        """Renew the session while it is alive. Raises SessionEnded or Closed."""
+        while await self._is_due.wait() and self.alive:
+            sent_at = _clock()
+            try:
+                await self._state.propose(Renew(self._id), self._left_s)
+            except (SessionEnded, Closed):
+                raise
             except MeshError as error:
                 log.debug("cannot renew a session; retrying", error=str(error))
+                await asyncio.sleep(RETRY_S)
+                continue
+            if self.alive:  # a late confirmation must not revive it
+                self._sent_at = sent_at
+            if not self._needs_renewal:
+                self._is_due.clear()
+
+    async def _release(self) -> None:
+        """Remove the session from the mesh, where log time stands still while there is no leader. Raises Closed."""
+        while True:
+            try:
+                await self._state.propose(Stop(self._id), WRITE_TIMEOUT_S)
+                if self._state.machine.sessions.get(self._id) is not None:  # the local copy still shows its variables
+                    await self._state.barrier("linearizable", STOP_S)
+                return
+            except Closed:
+                raise
+            except MeshError:
+                await asyncio.sleep(RETRY_S)
 
 
 class Sessions:
@@ -186,7 +309,12 @@ class Sessions:
         """Create a session without starting it."""
         session: Session
         variables = Variables(
-            self._state, self._declared, self._writer, session=lambda: session._id, mismatch=self._mismatch
+            self._state,
+            self._declared,
+            self._writer,
+            session=lambda: session._live_id(),
+            propose=lambda command, timeout_s: session._propose(command, timeout_s),
+            mismatch=self._mismatch,
         )
         session = Session(self, self._state, variables, ttl_s, metadata or {})
         return session

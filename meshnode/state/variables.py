@@ -26,7 +26,7 @@ import contextlib
 import os
 import threading
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any, TypeVar
 from weakref import ref
 
@@ -34,9 +34,9 @@ import structlog
 
 from consensus.machines.composite import Result
 from consensus.machines.values import Declaration
-from consensus.machines.variables import Compare, Compared, Register, Set, Unregister, Written
+from consensus.machines.variables import Command, Compare, Compared, Register, Set, Unregister, Written
 from meshnode.core.time_slice import TimeSlice
-from meshnode.errors import AppError, ConfigError, InvalidInput, MeshError, NoLeader
+from meshnode.errors import AppError, ConfigError, InvalidInput, MeshError, NameTaken, NoLeader
 from meshnode.mesh import Consistency, State
 from meshnode.recovery import Reason
 from meshnode.state.json_values import CONTAINERS, for_reader, to_stored
@@ -60,8 +60,9 @@ OWN_WRITES_S = 2.0  # how long a cached read waits for this node's writes, in ca
 class Variables:
     """One node's access to the shared variables. `declared` are its app's variables; `writer` is its name.
 
-    `session()` returns the id of the session that owns newly registered variables, or None. `mismatch()` explains
-    why `state` is not where the mesh stores its variables, if so; reads and writes then raise ConfigError.
+    `session()` returns the id of the session that owns newly registered variables, or None; it raises SessionEnded once
+    that session has ended. `propose` submits the writes in place of `state.propose`. `mismatch()` explains why `state`
+    is not where the mesh stores its variables, if so; reads and writes then raise ConfigError.
     """
 
     def __init__(
@@ -71,12 +72,14 @@ class Variables:
         writer: str,
         *,
         session: Callable[[], str | None] = lambda: None,
+        propose: Callable[[Command, float], Awaitable[Result]] | None = None,
         mismatch: Callable[[], str | None] = lambda: None,
     ) -> None:
         self._state = state
         self.declared = declared
         self._writer = writer
         self._session = session
+        self._propose = propose or state.propose
         self.mismatch = mismatch
         self._time_slice = TimeSlice()
 
@@ -193,7 +196,7 @@ class Variables:
         """Declare a variable for the whole mesh. Repeating an identical declaration has no effect.
 
         A variable registered through a session is removed when the session ends. Raises InvalidInput if the declaration
-        is inconsistent or conflicts with an existing one.
+        is inconsistent or conflicts with an existing one, and its subclass NameTaken if another session holds the name.
         """
         if isinstance(initial, CONTAINERS):
             await self._time_slice.wait()
@@ -206,7 +209,7 @@ class Variables:
     async def unregister(self, name: str, *, timeout_s: float = WRITE_TIMEOUT_S) -> None:
         """Remove a variable and its history, if it exists."""
         self._check_backend()
-        await self._state.propose(Unregister(name, self._writer), timeout_s)
+        await self._propose(Unregister(name, self._writer), timeout_s)
 
     def watch(self, name: str | None = None, *, after: int | None = None) -> Watch:
         """Watch future changes of one variable, or of all. Each is delivered once, in order.
@@ -282,17 +285,45 @@ class Variables:
             session=session,
         )
         command = Register(declaration, self._writer)
-        timeout_s = await catch_up(self._state, timeout_s)
-        self._state.check(command)
-        known = self._state.machine.variables.get(variable.name)
-        if known is None or known.declaration != declaration:
+        clock = asyncio.get_running_loop().time
+        deadline = clock() + timeout_s
+        while True:
+            timeout_s = await self._catch_up(deadline - clock())
+            if self._is_registered(command):
+                return
             try:
-                await self._state.propose(command, timeout_s)
+                await self._propose(command, timeout_s)
+                return
             except InvalidInput as error:
-                if error.reason != Reason.NEEDS_UPGRADE:
+                if error.reason == Reason.NEEDS_UPGRADE:
+                    problem = f"{variable.kind} variables are available once all nodes are upgraded"
+                    raise InvalidInput(f"{problem}; see `meshnode members --releases`", reason=error.reason) from None
+                if error.reason != Reason.CONFLICT:  # otherwise it lost a race, and the next check tells to whom
                     raise
-                problem = f"{variable.kind} variables are available once all nodes are upgraded"
-                raise InvalidInput(f"{problem}; see `meshnode members --releases`", reason=error.reason) from None
+
+    def _is_registered(self, command: Register) -> bool:
+        """Return whether the local copy has this very declaration. Raises InvalidInput if it would reject it."""
+        declaration = command.declaration
+        known = self._state.machine.variables.get(declaration.name)
+        try:
+            self._state.check(command)
+        except InvalidInput as error:
+            if (
+                error.reason == Reason.CONFLICT
+                and known
+                and known.declaration.session not in (None, declaration.session)
+            ):
+                problem = f"{declaration.name}: another session holds it; register it again once that session has ended"
+                raise NameTaken(f"{problem} (rule: conflict)", reason=error.reason) from None
+            raise
+        return known is not None and known.declaration == declaration
+
+    async def _catch_up(self, timeout_s: float) -> float:
+        """Call `catch_up`. Raises SessionEnded, which must come before any error that the session's end would cause."""
+        self._session()
+        timeout_s = await catch_up(self._state, timeout_s)
+        self._session()
+        return timeout_s
 
     async def _stored(self, name: str, value: Any) -> Any:
         """Return a value's stored form. Validating JSON takes milliseconds, so a burst of writes takes turns."""
@@ -306,16 +337,16 @@ class Variables:
         state, name = self._state, command.name
         if state.machine.variables.check(command) is None:
             try:
-                return await state.propose(command, timeout_s)
+                return await self._propose(command, timeout_s)
             except InvalidInput:
                 if name not in self.declared:  # otherwise it may have been removed, and is registered again
                     raise
-        timeout_s = await catch_up(state, timeout_s)
+        timeout_s = await self._catch_up(timeout_s)
         if state.machine.variables.get(name) is None and name in self.declared:
             await self._register(self.declared[name], None, timeout_s)
-            timeout_s = await catch_up(state, timeout_s)
+            timeout_s = await self._catch_up(timeout_s)
         state.check(command)
-        return await state.propose(command, timeout_s)
+        return await self._propose(command, timeout_s)
 
 
 async def catch_up(state: State, timeout_s: float) -> float:

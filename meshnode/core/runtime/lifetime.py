@@ -41,6 +41,10 @@ class Lifetime:
         self._attached.add(resource)
         return resource
 
+    def child(self) -> Lifetime:
+        """Return a lifetime that ends with this one at the latest. Raises Closed."""
+        return self.attach(Lifetime())
+
     @asynccontextmanager
     async def guard(self) -> AsyncIterator[None]:
         """Cancel the block at the end, and raise Closed from it. A generator must not yield inside the block."""

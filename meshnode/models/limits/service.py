@@ -12,7 +12,6 @@ import time
 from collections import deque
 from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
-from functools import partial
 from typing import Any, ClassVar
 
 import structlog
@@ -22,6 +21,7 @@ from channels.transport import ChannelName
 from consensus.machines.ledger import NANO, NONE, By, Kind, Ledger, Limit, Per, Rules, Take, Taken
 from meshnode.core.audit import Actor, acting_as, audit
 from meshnode.core.fan_out import request_all
+from meshnode.core.lease_clock import lease_clock
 from meshnode.core.task_context import UNKNOWN_USER
 from meshnode.core.text.money import distinct_dollars
 from meshnode.errors import BudgetUsedUp, InvalidInput, MeshError, NoLeader, Overloaded
@@ -56,8 +56,7 @@ ANNOUNCE_TIMEOUT_S = 1.0
 MAX_KNOWN_RUNS = 256
 _YEAR_5138 = 1e11
 
-#: Monotonic clock that includes system suspend where possible, so that leases expire on time.
-clock: Callable[[], float] = partial(time.clock_gettime, getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC))
+clock = lease_clock
 
 
 class GetQuotaWaiters(Request[dict[str, int]], array_like=True, frozen=True):

@@ -48,7 +48,7 @@ from meshnode.state.backends.log_protocol import (
     mark_after,
 )
 from meshnode.state.backends.memory import MemoryLog
-from meshnode.state.replication.commands import MachineCommandCodec
+from meshnode.state.replication.commands import MachineCommandCodec, refusal_error
 from meshnode.state.replication.listeners import ChangeListeners, Listener
 from meshnode.state.replication.messages import Outcome, Proposed
 from meshnode.state.replication.proposal_outcomes import to_outcome
@@ -63,6 +63,7 @@ SNAPSHOT_RETRY_S = 30.0
 POSITION_HISTORY = 20_000  # positions remembered, to detect a backend that lost its newest entries
 BACKOFF_S, BACKOFF_MAX_S = 0.05, 3.0
 TIME_EVERY_S = 1.0  # log clock interval while a session is active
+MAX_TIME_STEP_S = 2.0  # or a member that was paused would expire sessions that have been renewed since
 OWN_S = 0.005  # delay before listening again after a local write, whose response has all new entries
 _HERE = "here"
 
@@ -79,6 +80,8 @@ class _Outdated(Exception):
 
 class LogState:
     """Shared state backed by a log. `home` is the log's id, empty until connected; `trouble` is the current error."""
+
+    log_time_lag_s = MAX_TIME_STEP_S
 
     def __init__(self, backend: Log) -> None:
         self.machine = Machine()
@@ -149,7 +152,7 @@ class LogState:
         try:
             self.machine.check(command)
         except RefusedByRule as error:
-            raise InvalidInput(error.refusal.message) from None
+            raise refusal_error(error.refusal) from None
 
     async def propose(self, command: Command, timeout_s: float = 10.0) -> Result:
         """Apply a command once. Raises InvalidInput, NoLeader (not applied), OutcomeUnknown, Overloaded."""
@@ -446,7 +449,8 @@ class LogState:
             log_ms, seen_at = self._clock
             try:
                 async with self._request_lock:
-                    await self._exchange([encode_advance(log_ms + int((monotonic() - seen_at) * 1000))])
+                    step_s = min(monotonic() - seen_at, MAX_TIME_STEP_S)
+                    await self._exchange([encode_advance(log_ms + int(step_s * 1000))])
             except (BackendUnavailable, MeshError):
                 self._clock = None
 

@@ -1,6 +1,7 @@
 """Streams applied commands from a replica to nodes without a log, so that the leader need not serve them all.
 
-Recent commands are buffered in memory. A follower that is further behind first receives a snapshot.
+Recent commands are buffered in memory. A follower that is further behind first receives a snapshot. So does one
+of an earlier release after a fence has rejected a write, which that release would apply.
 
 A part costs the replica about the same whether it holds one command or a hundred. The interval between a follower's
 parts therefore grows with the number of followers, which bounds the cost of the feed at any write rate. A command that
@@ -18,6 +19,7 @@ from itertools import islice
 
 import msgspec
 
+from consensus.machines import formats
 from consensus.machines.composite import Machine
 from consensus.raft.lineage import Lineage, Tenure
 from meshnode.core.decode_errors import UNDECODABLE
@@ -179,11 +181,12 @@ class ChangeFeed:
         sent_replicas: Replicas | None = None
         clock, sent_at = asyncio.get_running_loop().time, -math.inf
         beat_at = clock() + BEAT_S
+        ignores_fences = reads is not None and reads < formats.FENCING
         try:
             while True:
                 leader, now = self._leader(), clock()
                 index = max(index, min(progress.index, self.applied_index))
-                if index < self._complete_after:
+                if index < self._complete_after or (ignores_fences and index < self._machine.fenced_index):
                     index, sent_leader = self.applied_index, leader
                     for part in _parts(self._machine.snapshot(reads=reads), index, leader):
                         yield part

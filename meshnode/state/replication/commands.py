@@ -18,12 +18,21 @@ from consensus.machines.composite import (
 from consensus.machines.values import MAX_TEXT_LENGTH, Refusal
 from consensus.machines.variables import Compared, Set, Written
 from meshnode.core.decode_errors import UNDECODABLE
-from meshnode.errors import InvalidInput, OutcomeUnknown
+from meshnode.errors import InvalidInput, OutcomeUnknown, SessionEnded
 from meshnode.recovery import Reason
 
 _PLAIN_BYTES = 48  # size of a Set without its string value
 _LARGEST = 1 << 63
 _TOO_NEW = (("mesh", "format"), ("command", "malformed"))  # the subjects and rules of such rejections
+
+
+def refusal_error(refusal: Refusal) -> InvalidInput:
+    """Return the error for a command that the state machine rejects."""
+    if refusal.rule == "session":
+        return SessionEnded(refusal.message)
+    if (refusal.subject, refusal.rule) in _TOO_NEW:
+        return InvalidInput(refusal.message, reason=Reason.NEEDS_UPGRADE)
+    return InvalidInput(refusal.message, reason=Reason.CONFLICT if refusal.rule == "conflict" else "")
 
 
 class MachineCommandCodec:
@@ -66,8 +75,7 @@ class MachineCommandCodec:
             return
         self.committed += 1  # rejected commands are committed too
         if isinstance(result, Refusal):
-            is_too_new = (result.subject, result.rule) in _TOO_NEW
-            future.set_exception(InvalidInput(result.message, reason=Reason.NEEDS_UPGRADE if is_too_new else ""))
+            future.set_exception(refusal_error(result))
             return
         if isinstance(result, (Written, Compared)):
             self._wrote(index, result.version)

@@ -19,7 +19,7 @@ import structlog
 
 from consensus.errors import ConsensusError, EntryTooDeep, EntryTooLarge, NotLeader, ProtocolViolation, Refused
 from consensus.machines import formats, runs
-from consensus.machines.composite import Change, Machine, encode_advance, format_needed, nests_too_deep
+from consensus.machines.composite import Change, Machine, encode_advance, formats_wanted, nests_too_deep
 from consensus.nested_msgpack import MAX_NESTING
 from consensus.raft.configuration import Configuration
 from consensus.raft.effects import (
@@ -43,6 +43,7 @@ from consensus.raft.messages import Message, decode, encode
 from consensus.raft.node import Raft
 from consensus.raft.settings import Settings
 from meshnode.core.decode_errors import UNDECODABLE
+from meshnode.core.lease_clock import lease_clock as _clock
 from meshnode.core.runtime.driver import Driver
 from meshnode.state.replication.apply_entries import apply_entries
 from meshnode.state.replication.group_commit import GroupCommit
@@ -58,13 +59,10 @@ TICK_S = 0.02
 SNAPSHOT_EVERY = 50_000
 SNAPSHOT_BYTES = 32 << 20
 PERIODIC_SNAPSHOT_COMMANDS, PERIODIC_SNAPSHOT_S = 4_000, 60.0
-ADVANCE_EVERY_S = 0.1
+ADVANCE_EVERY_S = 0.1  # no command is applied at a log time older than this; sessions depend on that
 APPLY_S = 0.004  # followers delay applying, to persist and acknowledge first
 SPREAD_S = 0.02  # maximum replication delay for voters not needed for a majority
 ANNOUNCE_S = 0.002  # how long a commit index may wait to be piggybacked on entries
-
-#: A clock that keeps running during system suspend, where available. Leases depend on that.
-_clock: Callable[[], float] = partial(time.clock_gettime, getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC))
 
 
 class SendResponse(msgspec.Struct, frozen=True):
@@ -236,7 +234,7 @@ class Replica:
 
     def _raise_format(self, entries: list[bytes]) -> None:
         """Queue a RaiseFormat ahead of entries that need a newer format, if the replicas support it."""
-        wanted = set(map(format_needed, entries))
+        wanted = formats_wanted(entries)
         if formats.SINCE[runs.CreateRun] in wanted and len(self.machine.runs) >= runs.MAX_RECORDS * 0.9:
             wanted.add(formats.SINCE[runs.AdoptRun])  # before any record is dropped
         for needed in wanted:
@@ -322,7 +320,7 @@ class Replica:
     def advance(self) -> None:
         """On the leader, advance the log clock while sessions are active."""
         if self.leads and len(self.machine.sessions):
-            self._waiting.append(ProposalBatch(self._leader_entries(), None))
+            self._waiting.insert(0, ProposalBatch(self._leader_entries(), None))
             self._propose_waiting()
 
     # Effects.
@@ -359,6 +357,7 @@ class Replica:
         try:
             effects = self.core.propose(commands)
         except Refused as error:
+            self._advanced_at = -math.inf  # an Advance may be among them
             for batch in batches:
                 batch.refuse(error)
             return

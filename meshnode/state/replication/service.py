@@ -27,10 +27,10 @@ from meshnode.core.node_identity import verify
 from meshnode.core.runtime.task_supervisor import Supervisor
 from meshnode.core.state_freshness import Freshness
 from meshnode.core.tracing import SpanRecorder, await_within
-from meshnode.errors import InvalidInput, NoLeader, Unreachable
+from meshnode.errors import NoLeader, Unreachable
 from meshnode.mesh import Caller, Consistency, Mesh
 from meshnode.state.replication.change_feed import ChangeFeed
-from meshnode.state.replication.commands import MachineCommandCodec
+from meshnode.state.replication.commands import MachineCommandCodec, refusal_error
 from meshnode.state.replication.feed_follower import FeedFollower
 from meshnode.state.replication.handover import retire, step_down
 from meshnode.state.replication.history import MachineHistory
@@ -56,7 +56,7 @@ from meshnode.state.replication.messages import (
 )
 from meshnode.state.replication.proposal_outcomes import rejection_error
 from meshnode.state.replication.read_index import ReadIndexLookup, own_read_index
-from meshnode.state.replication.replica import Replica
+from meshnode.state.replication.replica import ADVANCE_EVERY_S, Replica
 from meshnode.state.replication.replica_directory import ReplicaDirectory
 from meshnode.state.replication.replica_status import ReplacementDetector
 from meshnode.state.replication.responder import SubmitResponder
@@ -84,6 +84,8 @@ class Replication:
     the coordination channel and returns success. is_linked(peer) checks for a connection on that channel. fail(error)
     reports a fatal storage or core error. Without `data_dir`, all state is in memory.
     """
+
+    log_time_lag_s = ADVANCE_EVERY_S
 
     def __init__(
         self,
@@ -347,7 +349,7 @@ class Replication:
         try:
             self.machine.check(command)
         except RefusedByRule as error:
-            raise InvalidInput(error.refusal.message) from None
+            raise refusal_error(error.refusal) from None
 
     # Peer requests.
 

@@ -4,20 +4,24 @@ from __future__ import annotations
 
 from typing import Any
 
+import msgspec
 import pytest
 
+from consensus.machines import formats
 from consensus.machines.composite import (
     Advanced,
     Change,
     Command,
     Machine,
+    decode_command,
     decode_result,
     encode_advance,
     encode_command,
+    formats_wanted,
 )
 from consensus.machines.sessions import Granted, Renew, SessionChange, Start, Stop, Stopped
-from consensus.machines.values import Declaration, Refusal, RefusedByRule
-from consensus.machines.variables import Register, Set, Written
+from consensus.machines.values import Declaration, Json, Refusal, RefusedByRule
+from consensus.machines.variables import Compare, Register, Set, Unregister, Written, fenced
 from consensus.raft import client_sessions as clients
 
 
@@ -139,3 +143,50 @@ def test_a_bad_session_command_is_refused_before_and_when_applied(replica: Repli
         replica.machine.check(command)
     assert replica.run(command) == caught.value.refusal
     assert len(replica.machine.sessions) == 0
+
+
+WRITES = [Set("v", 1), Compare("v", 0, 1), Unregister("v"), Register(Declaration("w", "int", 0))]
+
+
+def with_variable(state_format: int) -> Replica:
+    replica = Replica()
+    replica._apply(formats.encode_raise_format(state_format))
+    replica.run(Start("s", "node-a", 500))
+    replica.run(Register(Declaration("v", "int", 0)))
+    return replica
+
+
+@pytest.mark.parametrize("write", WRITES)
+@pytest.mark.parametrize("end", ["stop", "expire"])
+def test_a_write_through_an_ended_session_is_refused(write, end: str) -> None:
+    replica = with_variable(formats.FENCING)
+    replica.run(Stop("s")) if end == "stop" else replica.advance(500)
+    before = replica.machine.variables.dump()
+    assert replica.run(fenced(write, "s")).rule == "session"
+    assert replica.machine.variables.dump() == before
+    assert replica.machine.fenced_index == replica.index
+
+
+@pytest.mark.parametrize("write", WRITES)
+@pytest.mark.parametrize(("state_format", "session"), [(formats.FENCING, "s"), (formats.FENCING - 1, "ended")])
+def test_a_fence_has_no_effect_in_a_live_session_or_an_earlier_format(write, state_format: int, session: str) -> None:
+    one, other = with_variable(state_format), with_variable(state_format)
+    assert one.run(fenced(write, session)) == other.run(write)
+    assert one.machine.digest() == other.machine.digest()
+
+
+@pytest.mark.parametrize("write", WRITES)
+def test_earlier_releases_decode_a_fenced_write_as_a_plain_one(write) -> None:
+    data = encode_command(fenced(write, "s"))
+    assert decode_command(data) == fenced(write, "s")
+    assert msgspec.msgpack.decode(data, type=Register | Unregister | Set | Compare) == write
+
+
+def test_a_fenced_write_also_wants_the_format_of_its_value() -> None:
+    def wanted(declaration: Declaration) -> set[int]:
+        return formats_wanted(
+            [clients.encode(clients.Run(1, 1, 0, encode_command(fenced(Register(declaration), "s"))))]
+        )
+
+    assert wanted(Declaration("v", "list", Json(b"[]", b""))) == {formats.SINCE[Json], formats.FENCING}
+    assert wanted(Declaration("v", "int", 0, session="s")) == {formats.FIRST}

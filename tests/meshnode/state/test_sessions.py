@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 import meshnode
-from consensus.machines.sessions import Session
+from consensus.machines.sessions import Session, Stop
 from meshnode.node.blocking_client import BlockingMesh
 from meshnode.state import sessions
 from meshnode.state.sessions import key_of
@@ -126,3 +126,47 @@ async def test_blocking_code_has_variables_and_sessions(nodes: Nodes) -> None:
     seen = await asyncio.to_thread(work)
     assert seen == [1.0, {"why": "test"}, True, 3, "gone", [0.5, 1.0, 1.5]]
     assert await founder.variables.get("t", consistency="linearizable") == 1.5
+
+
+@pytest.mark.parametrize("how", ["stop", "crash"])
+async def test_the_holder_can_await_the_end_that_its_nodes_stop_causes(nodes: Nodes, how: str) -> None:
+    node = await nodes.start("n1")
+    async with node.session(ttl_s=600) as session:
+        ended = asyncio.ensure_future(session.wait_ended())
+        await session.variables.register("attempt", int, 0)
+        assert not ended.done()
+        await (nodes.crash("n1") if how == "crash" else nodes.running.pop("n1").stop())
+        assert not session.alive
+        await asyncio.wait_for(ended, 60)
+        with pytest.raises(meshnode.Closed):
+            await session.variables.set("attempt", 1)
+
+
+async def test_blocking_code_can_wait_for_the_end(nodes: Nodes) -> None:
+    founder = await nodes.start("n1")
+    await founder.variables.register("cursor", int, 0)
+
+    def work() -> None:
+        with meshnode.connect(founder.ready["gossip"]) as mesh, mesh.session(ttl_s=600) as session:
+            assert not session.wait_ended(0.01)
+            session.variables.set("cursor", 1)
+            assert session.wait_ended(60)
+            with pytest.raises(meshnode.SessionEnded):
+                session.variables.set("cursor", 2)
+        assert session.wait_ended()
+
+    working = asyncio.ensure_future(asyncio.to_thread(work))
+    await until(lambda: working.done() or founder.variables.peek("cursor") == 1, "its write")
+    await founder.mesh.state.propose(Stop(session_of(founder).id))
+    await working
+
+
+async def test_an_evaluation_cannot_start_in_a_lost_session(nodes: Nodes) -> None:
+    app = meshnode.App()
+    app.program("echo")(lambda: lambda inputs, session=None: {"answer": inputs["question"]})
+    node = await nodes.start("n1", app=app)
+    async with node.session(ttl_s=600) as session:
+        await node.mesh.state.propose(Stop(session_of(node).id))
+        await session.wait_ended()
+        with pytest.raises(meshnode.SessionEnded):
+            await node.evaluate("echo", [{"question": "a", "answer": "a"}], metric="exact_match")

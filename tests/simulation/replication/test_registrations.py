@@ -61,11 +61,11 @@ class Registrations(World):
                 await session.start()
             except (NoLeader, OutcomeUnknown, Closed):
                 return
-            has_started = session.alive
+            has_started = node.state.machine.sessions.get(session._id) is not None
             for _ in range(3):
                 await self.step(session.variables, session.key)
             stop = await self.record(("stop", session.key), session.stop())
-            if session.alive or not has_started:  # `stop` does not report a failure
+            if node.state.machine.sessions.get(session._id) or not has_started:  # `stop` does not report a failure
                 stop.returned = inf
         for _ in range(3):
             await self.step(node.variables, None)

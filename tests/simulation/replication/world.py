@@ -21,6 +21,7 @@ from unittest.mock import patch
 from channels.rng import chance
 from consensus.machines.ledger import Limit, Rules
 from meshnode.errors import Closed, NoLeader, OutcomeUnknown
+from meshnode.state import sessions
 from meshnode.state.replication import quorum_diagnosis, replica, service
 from meshnode.state.variables import Watch
 from tests.simulation.raft.checker import Operation, is_linearizable
@@ -221,6 +222,7 @@ def simulated(world: World, seed: int) -> Iterator[None]:
         patch.object(service, "open_disk_store", open_store),
         patch.object(quorum_diagnosis, "write_atomic", lambda *_, **__: None),
         patch.object(replica, "_clock", world.loop.time),
+        patch.object(sessions, "_clock", world.loop.time),
         patch.object(replica, "SNAPSHOT_EVERY", 30),
     ):
         try:

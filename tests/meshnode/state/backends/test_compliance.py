@@ -126,6 +126,19 @@ async def test_session_variables_end_with_the_session(users: tuple[User, User]) 
     assert await there.variables.get("attempt", None, consistency="linearizable") is None
 
 
+async def test_a_session_holds_its_name_and_writes_only_until_it_ends(users: tuple[User, User]) -> None:
+    here, there = users
+    await here.variables.register("cursor", int, 0)
+    async with here.session(ttl_s=60) as session, there.session(ttl_s=60) as rival:
+        await session.variables.register("holder", str, "here")
+        with pytest.raises(meshnode.NameTaken):
+            await rival.variables.register("holder", str, "there")
+        await session.variables.set("cursor", 1)
+    with pytest.raises(meshnode.SessionEnded):
+        await session.variables.set("cursor", 7)
+    assert await there.variables.get("cursor", consistency="linearizable") == 1
+
+
 async def test_a_session_that_nobody_renews_expires(users: tuple[User, User]) -> None:
     here, there = users
     watch = there.variables.watch("short.lived")

@@ -9,11 +9,14 @@ from collections.abc import AsyncIterator, Sequence
 import pytest
 
 import meshnode
+from meshnode.state import sessions
 from meshnode.state.backends import log_backed_state as states
 from meshnode.state.backends.log_backed_state import LogState
 from meshnode.state.backends.log_protocol import BackendSnapshot, BackendUnavailable, Log, LogPage, LogPosition
 from meshnode.state.backends.memory import MemoryLog
+from meshnode.state.sessions import Sessions
 from meshnode.state.variables import Variables
+from tests.simulation.replication.loop import VirtualLoop, run
 from tests.support.waiting import until
 
 
@@ -207,3 +210,32 @@ async def test_close_leaves_nothing_behind() -> None:
     assert asyncio.all_tasks() == before
     with pytest.raises(meshnode.Closed):
         await Variables(state, {}, "anna").register("n", int, 0)
+
+
+@pytest.mark.parametrize("ttl_s", [0.3, 3, 30])
+@pytest.mark.parametrize("paused_s", [0, 1000])
+def test_no_member_expires_a_session_whose_holder_is_alive(monkeypatch, ttl_s, paused_s) -> None:
+    loop, log = VirtualLoop(), MemoryLog()
+    monkeypatch.setattr(states, "monotonic", loop.time)
+    monkeypatch.setattr(sessions, "_clock", loop.time)
+
+    async def cut_off_after(delay_s: float) -> None:
+        link = Link(log, random.Random(0))
+        holder, other = LogState(link), LogState(log)
+        await other.synced()
+        session = Sessions(holder, {}, "holder", "holder").make(ttl_s, None)
+        await session.start()
+        await asyncio.sleep(ttl_s + delay_s)
+        link.is_cut = True
+        log_ms, seen_at = other._clock
+        other._clock = log_ms, seen_at - paused_s
+        await session.wait_ended()
+        assert other.machine.sessions.get(session._id) is not None
+        await holder.close()
+        await other.close()
+
+    async def at_each_phase() -> None:
+        for step in range(10):
+            await cut_off_after(step * 0.23)
+
+    run(loop, at_each_phase())

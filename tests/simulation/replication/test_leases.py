@@ -1,0 +1,260 @@
+"""A session is a lease: its holder gives up before the mesh does, and its later writes change nothing."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import inspect
+from unittest.mock import patch
+
+import pytest
+
+from consensus.errors import Backlogged
+from consensus.machines import formats
+from consensus.machines.sessions import Renew, SessionChange, Start, Stop
+from meshnode.errors import Closed, InvalidInput, NameTaken, NoLeader, OutcomeUnknown, Overloaded, SessionEnded
+from meshnode.state import sessions
+from meshnode.state.replication import replica
+from meshnode.state.variable_declarations import declare
+from tests.simulation.replication.loop import VirtualLoop, run
+from tests.simulation.replication.test_services import FIRST_SEED, SEEDS
+from tests.simulation.replication.world import World, simulated
+from tests.support.waiting import until
+
+
+def new_session(node, ttl_s):
+    declared = {"declared": declare("declared", int, 0)}
+    return sessions.Sessions(node.state, declared, node.name, node.name).make(ttl_s, None)
+
+
+async def holding(node, ttl_s):
+    session = new_session(node, ttl_s)
+    await session.start()
+    await session.variables.register("holder", str, session.key)
+    return session
+
+
+def scenario(test):
+    """Run `test(world, leader, follower)` in virtual time, on a mesh with three voters and the variable `cursor`."""
+
+    async def in_mesh(world, arguments):
+        world.loop.create_task(world.nodes.gossip())
+        leader, follower, *_ = [await world.nodes.start(name, founder=name == "n1") for name in world.nodes.homes]
+        await world.until(lambda: world.is_stable(leader), "three voters")
+        await leader.variables.register("cursor", int, 0)
+        async with asyncio.timeout(600):
+            await test(world, leader, follower, **arguments)
+        await world.nodes.close()
+
+    def wrapper(**arguments):
+        loop = VirtualLoop()
+        world = World(0, loop)
+        with simulated(world, 0):
+            run(loop, in_mesh(world, arguments))
+
+    signature = inspect.signature(test)
+    wrapper.__signature__ = signature.replace(parameters=list(signature.parameters.values())[3:])
+    return wrapper
+
+
+@pytest.mark.parametrize("ttl_s", [0.1, 3, 30])
+@pytest.mark.parametrize("clock_rate", [0.96, 1])
+@scenario
+async def test_a_cut_off_holder_ends_before_the_mesh_expires_it(world, leader, follower, ttl_s, clock_rate):
+    with patch.object(sessions, "_clock", lambda: world.loop.time() * clock_rate):
+        session = await holding(follower, ttl_s)
+        await asyncio.sleep(2 * ttl_s)
+        assert session.alive
+        world.nodes.cut.add(follower.name)
+        await session.wait_ended()
+        assert not session.alive
+        assert leader.variables.peek("holder") == session.key
+
+
+@scenario
+async def test_the_lease_counts_from_when_a_renewal_was_sent(world, leader, follower):
+    session, propose = await holding(follower, 9), follower.state.propose
+
+    async def confirm_late(command, timeout_s):
+        result = await propose(command, timeout_s)
+        world.nodes.cut.add(follower.name)
+        await asyncio.sleep(4)
+        return result
+
+    with patch.object(follower.state, "propose", confirm_late):
+        await session.wait_ended()
+    assert leader.variables.peek("holder") == session.key
+
+
+@scenario
+async def test_a_suspended_holder_ends_on_waking_and_releases_its_variables(world, leader, follower):
+    session = await holding(follower, 3000)
+    ended = world.loop.create_task(session.wait_ended())
+    await asyncio.sleep(1)
+    with patch.object(sessions, "_clock", lambda: world.loop.time() + 3000):  # the loop's clock has stood still
+        assert not session.alive
+        await asyncio.wait_for(ended, 0.3)
+    await world.until(lambda: leader.variables.peek("holder", None) is None, "the release")
+    assert not session.alive
+
+
+@scenario
+async def test_a_session_that_lapsed_without_a_leader_is_released_after_the_outage(world, leader, follower):
+    session = await holding(follower, 300)
+    world.nodes.cut.update(world.nodes.homes)
+    await session.wait_ended()
+    await session.stop()
+    await asyncio.sleep(30)
+    world.nodes.cut.clear()
+    await world.until(lambda: leader.variables.peek("holder", None) is None, "the release")
+    assert not session.alive
+
+
+@pytest.mark.parametrize("fault", ["cut", "error"])
+@scenario
+async def test_a_session_outlasts_an_outage_of_half_its_ttl(world, leader, follower, fault):
+    session = await holding(follower, 30)
+    await asyncio.sleep(9.5)
+    failing = patch.object(follower.state, "propose", side_effect=Overloaded("busy"))
+    with failing if fault == "error" else patch.object(world.nodes, "cut", {follower.name}):
+        await asyncio.sleep(15)
+    await asyncio.sleep(60)
+    assert session.alive
+
+
+@scenario
+async def test_a_start_that_waited_for_a_leader_has_a_full_lease(world, leader, follower):
+    world.nodes.cut.add(follower.name)
+    world.loop.call_later(2, world.nodes.cut.clear)
+    assert (await holding(follower, 1)).alive
+
+
+WRITES = {
+    "set": lambda variables: variables.set("cursor", 7),
+    "cas": lambda variables: variables.cas("cursor", 0, 7),
+    "unregister": lambda variables: variables.unregister("cursor"),
+    "register": lambda variables: variables.register("new", int, 0),
+    "declared": lambda variables: variables.set("declared", 7),
+}
+
+
+@pytest.mark.parametrize("write", WRITES)
+@scenario
+async def test_the_replicas_refuse_a_write_that_arrives_after_the_end(world, leader, follower, write):
+    session, propose = await holding(follower, 30), follower.state.propose
+
+    async def arrive_late(command, timeout_s):
+        await leader.state.propose(Stop(session._id))
+        return await propose(command, timeout_s)
+
+    with patch.object(follower.state, "propose", arrive_late), pytest.raises(SessionEnded):
+        await WRITES[write](session.variables)
+    await leader.state.barrier("linearizable")
+    assert leader.variables.all() == {"cursor": 0}
+    assert not session.alive
+
+
+@scenario
+async def test_an_ended_session_refuses_writes_and_program_calls_without_a_leader(world, leader, follower):
+    session = await holding(follower, 3)
+    world.nodes.cut.add(follower.name)
+    await session.wait_ended()
+    for write in (*WRITES.values(), lambda variables: variables.set("holder", 1), lambda _: session.catch_up()):
+        with pytest.raises(SessionEnded):
+            await write(session.variables)
+
+
+@scenario
+async def test_beside_an_earlier_release_writes_work_and_are_not_resent_after_the_end(world, leader, follower):
+    leader.state._replica.supported_format = lambda: formats.FENCING - 1
+    session = await holding(follower, 3)
+    await session.variables.set("cursor", 1)
+    assert leader.state.machine.format == formats.FIRST
+    world.nodes.cut.add(follower.name)
+    world.loop.call_later(5, world.nodes.cut.clear)
+    with pytest.raises(OutcomeUnknown):
+        await session.variables.set("cursor", 7, timeout_s=60)
+    await asyncio.sleep(30)
+    assert await leader.variables.get("cursor", consistency="linearizable") == 1
+
+
+@scenario
+async def test_taken_is_distinct_from_a_candidates_own_mistakes(world, leader, follower):
+    candidates = [new_session(node, 30) for node in world.nodes.living]
+    await asyncio.gather(*(one.start() for one in candidates))
+    claims = (one.variables.register("holder", str, one.key) for one in candidates)
+    errors = await asyncio.gather(*claims, return_exceptions=True)
+    assert [type(error) for error in errors if error] == [NameTaken] * (len(candidates) - 1)
+    winner = candidates.pop(errors.index(None))
+    assert winner._id not in str(errors)
+    for session, *declaration in (
+        (winner, "holder", str, "another value"),
+        (candidates[0], "holder", str, 5),
+        (candidates[0], "cursor", int, 0),
+        (candidates[0], "no name", int, 0),
+    ):
+        with pytest.raises(InvalidInput) as raised:
+            await session.variables.register(*declaration)
+        assert raised.type is InvalidInput
+
+
+@pytest.mark.parametrize("before", ["a refused batch", "a periodic advance"])
+@scenario
+async def test_a_stalled_leader_dates_a_renewal_with_the_current_time(world, leader, follower, before):
+    driver, machine = leader.state._replica, leader.state.machine
+    await leader.state.propose(Start("s", "n1", 60_000))
+    expires_ms = machine.sessions.get("s").expires_ms
+    with patch.object(driver, "_propose_waiting"):  # the renewal waits for its batch
+        renewal = leader.state.propose(Renew("s"))
+        await until(lambda: any(batch.future for batch in driver._waiting), "the renewal to be queued")
+    with patch.object(replica, "_clock", lambda: world.loop.time() + 0.2):
+        if before == "a refused batch":
+            with patch.object(driver.core, "propose", side_effect=Backlogged(2, 1)):
+                waiting, driver._waiting = driver._waiting, []
+                driver.advance()
+            driver._waiting = waiting
+            driver._propose_waiting()
+        else:
+            driver.advance()
+        assert (await renewal).expires_ms >= expires_ms + 200
+
+
+class Election(World):
+    """Every node also campaigns. A session must have ended for its holder when any node applies its end."""
+
+    def __init__(self, seed, loop):
+        super().__init__(seed, loop)
+        self.sessions, self.overlaps, self.terms, self.campaigning = {}, [], 0, set()
+
+    async def act(self, node, name):
+        if node not in self.campaigning:
+            self.campaigning.add(node)
+            node.state.listen(self.check_ends)
+            self.loop.create_task(self.campaign(node))
+        await super().act(node, name)
+
+    def check_ends(self, changes):
+        ended = (one.id for one in changes if isinstance(one, SessionChange) and one.what != "started")
+        self.overlaps += [one for one in ended if self.sessions[one].alive]
+
+    async def campaign(self, node):
+        while node in self.nodes.living and not self.is_over:
+            session = new_session(node, self.rng.choice((0.3, 1, 3)))
+            self.sessions[session._id] = session
+            with contextlib.suppress(NameTaken, SessionEnded, NoLeader, OutcomeUnknown, Closed, TimeoutError):
+                async with session:
+                    await session.variables.register("holder", str, session.key)
+                    self.terms += 1
+                    await asyncio.wait_for(session.wait_ended(), 5)
+            await asyncio.sleep(1)
+
+
+@pytest.mark.parametrize("seed", range(FIRST_SEED, FIRST_SEED + SEEDS))
+@pytest.mark.sweep
+def test_no_session_is_alive_when_the_mesh_ends_it(seed):
+    loop = VirtualLoop()
+    world = Election(seed, loop)
+    with simulated(world, seed):
+        run(loop, world.run(chaos=True))
+    assert world.terms > 3
+    assert world.overlaps == []
