@@ -20,7 +20,6 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -51,6 +50,11 @@ def ip(*arguments: str, inside: str | None = None) -> None:
     done = subprocess.run(command, capture_output=True, text=True, timeout=30)
     if done.returncode:
         raise NoNamespaces(f"{' '.join(command)}: {done.stderr.strip()}")
+
+
+def _enter(namespace: int) -> None:
+    if ctypes.CDLL(None, use_errno=True).setns(namespace, _CLONE_NEWNET):
+        raise OSError(ctypes.get_errno(), "setns")
 
 
 @dataclass
@@ -119,6 +123,19 @@ class Lab:
 
     def namespace(self, name: str) -> str:
         return f"{self.prefix}-{name}"
+
+    def address(self, name: str) -> str:
+        return _ADDRESS[name]
+
+    @contextmanager
+    def inside(self, name: str) -> Iterator[None]:
+        """Move this thread to a host. The sockets, threads and processes that it creates meanwhile stay there."""
+        with Path("/proc/thread-self/ns/net").open() as own, Path("/run/netns", self.namespace(name)).open() as host:
+            _enter(host.fileno())
+            try:
+                yield
+            finally:
+                _enter(own.fileno())
 
     # Links.
 
@@ -228,19 +245,12 @@ class Lab:
 
     def ask(self, host: str, path: str) -> Any:
         """Send a GET request to the node on a host and return the parsed JSON."""
-        with ThreadPoolExecutor(1) as thread:  # setns is per thread, so use a throwaway one
-            try:
-                return thread.submit(self._ask, host, path).result()
-            except ConnectionError:
-                self.check_running(host)
-                raise
-
-    def _ask(self, host: str, path: str) -> Any:
-        libc = ctypes.CDLL(None, use_errno=True)
-        with Path("/run/netns", self.namespace(host)).open() as namespace:
-            if libc.setns(namespace.fileno(), _CLONE_NEWNET):
-                raise OSError(ctypes.get_errno(), f"setns {host}")
-        return get(f"127.0.0.1:{HTTP_PORT}", path)
+        try:
+            with self.inside(host):
+                return get(f"127.0.0.1:{HTTP_PORT}", path)
+        except ConnectionError:
+            self.check_running(host)
+            raise
 
     def variables(self, host: str) -> dict[str, str]:
         """Return the environment for processes on a host."""

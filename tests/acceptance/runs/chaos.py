@@ -1,7 +1,7 @@
 """Random users and random faults on real nodes, judged by the checker: `python -m tests.acceptance.runs.chaos SEED…`.
 
 A seed fixes the plan, but not the timing. So a failing seed leaves its history, bill and logs in build/chaos/SEED.
-Each seed uses only some kinds of operations and faults, so that their pairs meet often.
+Each seed uses only some kinds of operations and faults, so that their pairs meet often. As root, each also cuts links.
 """
 
 import argparse
@@ -10,19 +10,23 @@ import sys
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import redirect_stdout, suppress
+from contextlib import ExitStack, redirect_stdout, suppress
 from pathlib import Path
 
 import psutil
 
 from tests.acceptance.runs import checker
-from tests.acceptance.runs.world import AMPLE_CENTS, running_world
+from tests.acceptance.runs.network import CLIENT, DIRECTIONS, private_hosts
+from tests.acceptance.runs.world import AMPLE_CENTS, PLAIN_JOB, running_world
+from tests.netns.conftest import NoNamespaces
 from tests.support.internals import process_id
 
 STORM_S = 25.0
 LATENCY_S = 0.7
 OPERATIONS = ("submit", "reuse", "cancel", "pause", "delete", "push", "write")
 FAULTS = ("kill", "kill all", "stop", "kill workers", "freeze", "vendor error")
+CUTS_S = (1, 4, 12, 20, 30, 45)
+RETURN_S = 5.0  # how long before a cut ends the other nodes get a job
 STOPPED = ("paused", "failed")
 
 
@@ -36,7 +40,10 @@ class Storm:
     def step(self, at_s, kind, rng):
         time.sleep(at_s)
         node = rng.choice(self.cluster.names)
-        if kind in FAULTS:
+        if kind == "cut":
+            with self._one_fault:
+                self._cut(rng.choice([node, node, CLIENT]), rng)
+        elif kind in FAULTS:
             with self._one_fault:
                 self._inject(kind, node, rng)
         else:
@@ -63,6 +70,18 @@ class Storm:
         elif runs and world.control(node, run := rng.choice(runs), kind) and kind == "pause":
             time.sleep(rng.choice([0, 2, 8]))
             world.control(node, run, "resume")
+
+    def _cut(self, member, rng):
+        world, seconds, direction = self.world, rng.choice(CUTS_S), rng.choice(DIRECTIONS)
+        others = [one for one in self.cluster.names if one != member]
+        with (
+            world.fault("cut", member, direction, f"for {seconds} s") as fault,
+            world.network.cut_off(member, direction),
+        ):
+            time.sleep(max(1, seconds - RETURN_S))
+            if seconds > 2 * RETURN_S:  # so that requests are in flight when the member returns
+                fault.bystanders |= {world.submit(node, PLAIN_JOB, AMPLE_CENTS) for node in others}
+            time.sleep(min(seconds - 1, RETURN_S))
 
     def _inject(self, kind, node, rng):
         world, seconds = self.world, rng.choice([1, 4, 12])
@@ -96,19 +115,20 @@ def _each(processes, act):
             act(process)
 
 
-def plan(seed):
+def plan(seed, can_cut):
     """Return the steps as (time, kind, the step's own random generator)."""
     rng = random.Random(seed)
     operations, faults = ["submit", *rng.sample(OPERATIONS, 4)], rng.sample(FAULTS, rng.randint(1, 3))
     steps = [(rng.uniform(0, 3), "submit") for _ in range(4)]
     steps += [(rng.uniform(3, STORM_S), rng.choice(operations)) for _ in range(12)]
     steps += [(rng.uniform(4, STORM_S - 5), rng.choice(faults)) for _ in range(rng.randint(2, 3))]
+    steps += [(rng.uniform(4, STORM_S - 5), "cut")] * can_cut
     return [(at_s, kind, random.Random(f"{seed} {number}")) for number, (at_s, kind) in enumerate(sorted(steps))]
 
 
 def play(world, seed):
     """Run a seed's plan, resume whatever has stopped as its owner would, and return the violations."""
-    steps, storm = plan(seed), Storm(world)
+    steps, storm = plan(seed, world.network is not None), Storm(world)
     with ThreadPoolExecutor(len(steps)) as pool:
         list(pool.map(lambda step: storm.step(*step), steps))
     statuses = checker.settle(world)
@@ -126,7 +146,14 @@ def main():
     has_failed = False
     for seed in parser.parse_args().seeds:
         (folder := Path("build/chaos", str(seed))).mkdir(parents=True, exist_ok=True)
-        with (folder / "history.txt").open("w") as history, redirect_stdout(history), running_world(LATENCY_S) as world:
+        with ExitStack() as stack:
+            try:
+                network = stack.enter_context(private_hosts())
+            except NoNamespaces as error:
+                network = None
+                print(f"seed {seed} cuts no links: {error}")
+            stack.enter_context(redirect_stdout(stack.enter_context((folder / "history.txt").open("w"))))
+            world = stack.enter_context(running_world(LATENCY_S, network))
             found = play(world, seed)
             (folder / "nodes.log").write_text(world.cluster.logs())
             (folder / "bill.txt").write_text("".join(f"{one}\n" for one in world.vendor.bill))

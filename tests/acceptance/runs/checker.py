@@ -6,10 +6,11 @@ import re
 import time
 from collections import defaultdict
 from dataclasses import dataclass, replace
+from datetime import datetime
 
 from meshnode.errors import MeshError
 from tests.acceptance.runs.project import script
-from tests.acceptance.runs.world import SWEEP_TOPICS, outcome_alone
+from tests.acceptance.runs.world import AMPLE_CENTS, SWEEP_TOPICS, outcome_alone
 
 ACTIVE = ("queued", "running")
 CANCEL_S = 8.0  # a cancel gives the rows in flight 5 s
@@ -17,6 +18,8 @@ DURABLE_S = 3.0  # a response this old has been stored, even on a busy machine
 STUCK_S = 90.0
 CONVERGE_S = 45.0
 KILLS = ("kill", "kill all")
+OUTAGES = (*KILLS, "stop", "freeze", "cut", "stall")
+DETECTION_S = 20.0  # a suspicion that began in an outage may expire this much later
 ROUNDING_CENTS = 0.01
 
 
@@ -62,7 +65,7 @@ def collect(world):
 
 def violations(world, reports):
     """Apply all rules to the nodes' reports."""
-    found = [*_of_mesh(world, reports)]
+    found = [*_of_mesh(world, reports), *_of_membership(world, reports)]
     for run in world.runs:
         broken = (*_of_status(run, reports), *_of_bill(world, run), *_of_spend(world, run, reports))
         found += [(rule, f"{run.name}: {evidence}") for rule, evidence in broken]
@@ -73,6 +76,7 @@ def needless_stops(world, run, members):
     """Yield a violation for each member that has failed, or is paused without a cause."""
     billed = sum(one.cents for one in charges_of(world, run))
     faults = [one for one in world.faults if one.run is None and run.submitted_at < one.until]
+    faults = [] if _is_bystander(run, faults) else faults
     # A killed or frozen node keeps the part of a budget that it had leased.
     is_spent = run.budgets and billed >= run.budgets[-1][1] * (0.5 if faults else 0.9) - 2
     has_cause = is_spent or "pause" in run.tried or len(faults) >= 3  # three interruptions pause a job
@@ -94,6 +98,11 @@ def _faults_of(world, run):
     last_at = max(ends, default=math.inf) + DURABLE_S
     faults = (_backdated(world, one) if one.kind in KILLS else one for one in world.faults)
     return [one for one in faults if one.run in (None, run) and one.at < last_at and run.submitted_at < one.until]
+
+
+def _is_bystander(run, faults):
+    """Whether there were faults, but none that involved the run."""
+    return bool(faults) and all(run in one.bystanders for one in faults)
 
 
 def _backdated(world, kill):
@@ -152,6 +161,18 @@ def _of_mesh(world, reports):
             yield "traceback", report.log[crash.start() :][:2000]
 
 
+def _of_membership(world, reports):
+    """A node that stayed up and connected is never declared dead by another such node."""
+    outages = [one for one in (*world.faults, *world.stalls) if one.kind in OUTAGES]
+    for node, report in reports.items():
+        for line in re.findall(r"\{.* died, or can't be reached.*", report.log):
+            entry = json.loads(line)
+            at = datetime.fromisoformat(entry["timestamp"]).timestamp() - time.time() + time.monotonic()
+            troubled = {one.node for one in outages if one.at < at < one.until + DETECTION_S}
+            if not troubled & {None, node} and set(re.findall(r"node-\d+", entry["event"])) - troubled:
+                yield "bystander declared dead", f"{node}: {line}"
+
+
 def _of_status(run, reports):
     views = {tuple((one["run"], one["status"]) for one in each.statuses.get(run, [])) for each in reports.values()}
     if len(views) > 1:
@@ -186,8 +207,10 @@ def _of_bill(world, run):
     if run.reuses and charges and not may_differ:
         yield "reuse pays", [one.prompt for one in charges]
     if cancelled_at := run.acknowledged.get("cancel"):
-        # A frozen node may be about to send a request that it had reserved before.
-        thaws = [one.until for one in world.faults if one.kind == "freeze" and one.at < cancelled_at + CANCEL_S]
+        # A frozen node may be about to send a request that it had reserved before. One that is cut off does not know.
+        thaws = [
+            one.until for one in world.faults if one.kind in ("freeze", "cut") and one.at < cancelled_at + CANCEL_S
+        ]
         if late := [one.prompt for one in charges if one.at > max([cancelled_at, *thaws]) + CANCEL_S]:
             yield "spends after its end", late
     # A search may repeat a prompt by itself, and an outage is probed with a finished example.
@@ -196,6 +219,12 @@ def _of_bill(world, run):
         repeated = [one.prompt for one in charges if any(_had_stored(earlier, one, faults) for earlier in charges)]
         if len(repeated) > 2 * len(faults):
             yield "paid again", repeated
+    # A tight budget may cut a response short, which is then requested again.
+    if _is_bystander(run, faults) and all(cents == AMPLE_CENTS for _, cents in run.budgets):
+        troubled = {world.address(one.node) for one in faults}  # the gateway may have routed a request there
+        last = {one.prompt: one for one in charges}
+        if wasted := [one.prompt for one in charges if one is not last[one.prompt] and one.source not in troubled]:
+            yield "bystander pays again", wasted
 
 
 def _first_of(run):

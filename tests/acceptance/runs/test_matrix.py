@@ -1,8 +1,10 @@
 """Every workload meets every fault, all on one mesh. The tests share it, so each also checks the earlier runs again."""
 
 import copy
+import json
 import time
 from concurrent.futures import ThreadPoolExecutor
+from datetime import UTC, datetime, timedelta
 from itertools import cycle
 
 import psutil
@@ -11,7 +13,7 @@ import pytest
 from tests.acceptance.runs import checker
 from tests.acceptance.runs.project.script import EXAMPLES
 from tests.acceptance.runs.vendor import Charge
-from tests.acceptance.runs.world import AMPLE_CENTS, Workload, running_world, workloads_of
+from tests.acceptance.runs.world import AMPLE_CENTS, Fault, Workload, running_world, workloads_of
 from tests.support.internals import process_id
 from tests.support.waiting import wait_until
 
@@ -146,6 +148,18 @@ def test_the_checker_catches_planted_violations(world):
     assert rules_if(report, statuses=paused) == {"nodes disagree", "does not finish"}
     assert rules_if(report, spend=report.spend | {run.id: (0.0, 0.0)}) == {"reports differ"}
     assert rules_if(report, log="Traceback (most recent call last):") == {"traceback"}
+    later = datetime.now(UTC) + timedelta(hours=1)
+    death = json.dumps({"event": "node-2 died, or can't be reached", "timestamp": later.isoformat()})
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(world, "stalls", [])
+        patch.setattr(world, "faults", [*world.faults, cut := Fault("cut", now, node="node-3", bystanders={run})])
+        assert rules_if(report, log=death) == {"bystander declared dead"}
+        patch.setattr(run, "budgets", [])
+        assert "bystander pays again" not in rules_if(world.vendor, bill=[*bill, repeated])
+        patch.setattr(first, "source", "another host")
+        assert "bystander pays again" in rules_if(world.vendor, bill=[*bill, repeated])
+        cut.node = "node-2"
+        assert rules_if(report, log=death) == set()
     assert [rule for rule, _ in checker.needless_stops(world, deleted, paused[run])] == ["needlessly paused"]
     assert world.post(node, f"{deleted.route}/delete", {})  # which the history does not record
     reports = checker.collect(world)

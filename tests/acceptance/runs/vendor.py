@@ -22,6 +22,7 @@ class Charge:
     cents: float
     at: float
     responded_at: float = math.inf
+    source: str = ""  # the sender's IP address
 
 
 class Vendor:
@@ -31,13 +32,13 @@ class Vendor:
     error: an HTTP status with which to reject all requests.
     """
 
-    def __init__(self, latency_s=0.0):
+    def __init__(self, latency_s=0.0, host="127.0.0.1"):
         self.bill = []
         self.counts = Counter()
         self.hold_after = {}
         self.error = None
         self._latency_s = latency_s
-        self._stub = Stub(self._respond)
+        self._stub = Stub(self._respond, host=host)
 
     def __enter__(self):
         self._loop = LoopThread("vendor", subject="the vendor", reopen="start it")
@@ -59,7 +60,7 @@ class Vendor:
         prompt, tokens = body["messages"][-1]["content"], min(TOKENS, body.get("max_tokens") or TOKENS)
         question, _, demos = prompt.partition("|")
         payer, number = question.split()
-        self.bill.append(charge := Charge(payer, prompt, tokens / TOKENS, time.monotonic()))
+        self.bill.append(charge := Charge(payer, prompt, tokens / TOKENS, time.monotonic(), source=request.source))
         self.counts[payer] = position = self.counts[payer] + 1
         await asyncio.sleep(self._latency_s)
         while position > self.hold_after.get(payer, position):  # noqa: ASYNC110 - another thread changes it

@@ -10,10 +10,10 @@ import sys
 import tempfile
 import threading
 import time
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
-from functools import cache
+from functools import cache, partial
 from pathlib import Path
 
 from meshnode.core.host.node_client import read_json, request
@@ -21,6 +21,7 @@ from meshnode.errors import MeshError, NoLeader, OutcomeUnknown, Unreachable
 from meshnode.jobs.parts import KIND as JOB
 from meshnode.optimization.history import KIND as OPTIMIZATION
 from meshnode.testing import Cluster
+from tests.acceptance.runs.network import CLIENT, USERS, NetworkCluster
 from tests.acceptance.runs.project import script
 from tests.acceptance.runs.vendor import Vendor
 from tests.support.internals import http_target, node_behind, run_on
@@ -29,6 +30,7 @@ PROJECT = Path(script.__file__).parent
 SWEEP_TOPICS = ["1", "2"]
 HTTP_TIMEOUT_S = 60.0
 AMPLE_CENTS = 1000
+STALL_S = 1.0
 HTTP_FIELDS = {"map": None, "optimization": "optimize", "selection": "select"}  # other kinds are submitted by a client
 
 
@@ -53,11 +55,14 @@ class Workload:
         return self.kind in ("job", "sweep")
 
 
+PLAIN_JOB = Workload("job", "requests")
+
+
 def workloads_of(kinds):
     """Return the workloads for the registered kinds. One that the script does not know runs with its defaults."""
     further = [kind for kind in kinds if kind not in (*script.OPTIONS, JOB, OPTIMIZATION)]
     return [
-        Workload("job", "requests"),
+        PLAIN_JOB,
         Workload("sweep", "requests"),
         Workload("job", "requests", "job"),
         Workload("job", "requests", "sweep"),
@@ -97,27 +102,38 @@ class Run:
 
 @dataclass
 class Fault:
-    """A period in which something was broken, or a run was being stopped. run, node: the only one that it affects."""
+    """A period in which something was broken, or a run was being stopped. run, node: the only one that it affects.
+
+    bystanders: the runs that are known not to involve that node.
+    """
 
     kind: str
     at: float
     until: float = math.inf
     run: Run | None = None
     node: str | None = None
+    bystanders: set = field(default_factory=set)
 
 
 class World:
-    """pushes: the version of each push, or None if unacknowledged. writes: each acknowledged (version, value)."""
+    """pushes: the version of each push, or None if unacknowledged. writes: each acknowledged (version, value).
 
-    def __init__(self, cluster, vendor):
-        self.cluster, self.vendor = cluster, vendor
-        self.runs, self.faults, self.pushes, self.writes = [], [], [], []
+    stalls: the times at which a node was unresponsive, if only because the machine was busy.
+    """
+
+    def __init__(self, cluster, vendor, network=None):
+        self.cluster, self.vendor, self.network = cluster, vendor, network
+        self.runs, self.faults, self.pushes, self.writes, self.stalls = [], [], [], [], []
         self.changed_at = []  # when each push or write had ended, which may change a program's results
         self._naming = threading.Lock()
-        self._client = cluster.connect(log_level="error")
+        with network.inside(CLIENT) if network else nullcontext():
+            self._client = cluster.connect(log_level="error", bind=self.address(CLIENT))
         self._detached = node_behind(self._client).detached
         self.workloads = workloads_of(self._detached.kinds)
         self.post(cluster.names[0], "/variables/x", {"op": "register", "kind": "int", "value": "0"})
+
+    def address(self, member):
+        return self.network.address(member) if self.network else "127.0.0.1"
 
     def note(self, *words):
         """Print a line of the history, with the clocks of the bill and of the nodes' logs."""
@@ -125,11 +141,30 @@ class World:
 
     @contextmanager
     def fault(self, kind, node=None, *details):
-        self.faults.append(fault := Fault(kind, time.monotonic(), node=node))
+        bystanders = self._jobs_away_from(node)
+        self.faults.append(fault := Fault(kind, time.monotonic(), node=node, bystanders=bystanders))
         self.note("fault:", kind, node or "", *details)
-        yield
+        yield fault
         fault.until = time.monotonic()
         self.note("healed:", kind, node or "", *details)
+
+    def _jobs_away_from(self, troubled):
+        """Return the jobs that send their own requests, and are running on another node."""
+        statuses = troubled and self.statuses(next(one for one in self.cluster.names if one != troubled))
+        return {
+            run
+            for run, members in (statuses or {}).items()
+            if run.workload == PLAIN_JOB and any(one["progress"] and one["owner"] != troubled for one in members)
+        }
+
+    def record_stalls(self, node, stop):
+        while not stop.wait(STALL_S):
+            self.stalls.append(stall := Fault("stall", time.monotonic(), node=node))
+            with suppress(MeshError, OSError):
+                self.read(node, "/healthz")
+            stall.until = time.monotonic()
+            if stall.until - stall.at < STALL_S:
+                self.stalls.remove(stall)
 
     def read(self, node, path):
         """Return the body of a GET. Raises the node's error."""
@@ -216,12 +251,19 @@ class World:
 
 
 @contextmanager
-def running_world(latency_s=0.0, **settings):
+def running_world(latency_s=0.0, network=None, **settings):
     """Start three nodes with enough slots for all workloads, so that a held request blocks only its own run."""
-    with Vendor(latency_s) as vendor:
+    make_cluster, stop = partial(NetworkCluster, network) if network else Cluster, threading.Event()
+    with Vendor(latency_s, network.address(USERS) if network else "127.0.0.1") as vendor:
         settings = {"models": vendor.models, "worker_threads": 128, "job_slots": 8, "gossip_profile": "lan", **settings}
-        with Cluster(3, app="app:app", folder=PROJECT, **settings) as cluster:
-            yield World(cluster, vendor)
+        with make_cluster(3, app="app:app", folder=PROJECT, **settings) as cluster:
+            world = World(cluster, vendor, network)
+            for node in cluster.names:
+                threading.Thread(target=world.record_stalls, args=(node, stop), daemon=True).start()
+            try:
+                yield world
+            finally:
+                stop.set()
 
 
 @cache

@@ -24,6 +24,7 @@ class RecordedRequest:
     headers: dict[str, str]
     body: bytes
     gone: asyncio.Event
+    source: str = ""  # the client's IP address
 
     @property
     def json(self) -> Any:
@@ -35,9 +36,10 @@ StubHandler = Callable[[RecordedRequest, Write], Awaitable[None]]  # writes a co
 
 
 class Stub:
-    def __init__(self, *handlers: StubHandler, tls: ssl.SSLContext | None = None) -> None:
+    def __init__(self, *handlers: StubHandler, tls: ssl.SSLContext | None = None, host: str = "127.0.0.1") -> None:
         self._handlers = list(handlers)
         self._tls = tls
+        self._host = host
         self.asked: list[RecordedRequest] = []
         self.models: list[dict[str, Any]] | None = []  # the model list; None leaves its requests to the handlers
         self.connections = 0
@@ -46,13 +48,13 @@ class Stub:
 
     @property
     def base(self) -> str:
-        return f"http{'s' if self._tls else ''}://127.0.0.1:{self.port}/v1"
+        return f"http{'s' if self._tls else ''}://{self._host}:{self.port}/v1"
 
     def answer_by(self, *handlers: StubHandler) -> None:
         self._handlers = list(handlers)
 
     async def __aenter__(self) -> Stub:
-        self._server = await asyncio.start_server(self._serve, "127.0.0.1", self.port, ssl=self._tls)
+        self._server = await asyncio.start_server(self._serve, self._host, self.port, ssl=self._tls)
         self.port = self._server.sockets[0].getsockname()[1]
         self._writers: dict[asyncio.Task[None], asyncio.StreamWriter] = {}
         return self
@@ -96,7 +98,7 @@ class Stub:
             text = json.dumps({"object": "list", "data": self.models}).encode()
             writer.write(b"HTTP/1.1 200 OK\r\ncontent-length: %d\r\n\r\n%s" % (len(text), text))
             return True
-        recorded = RecordedRequest(method, path, headers, body, asyncio.Event())
+        recorded = RecordedRequest(method, path, headers, body, asyncio.Event(), writer.get_extra_info("peername")[0])
         self.asked.append(recorded)
         handler = self._handlers.pop(0) if len(self._handlers) > 1 else self._handlers[0]
 
