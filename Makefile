@@ -123,7 +123,7 @@ seeds: $(READY)  ## the simulations over 200 fixed seeds; after a change to a si
 
 CHAOS_SEEDS ?= 1 2 3 4 5
 
-chaos: $(READY)  ## random operations and faults on real nodes, a minute for each seed: make chaos CHAOS_SEEDS="7 8"
+chaos: $(READY)  ## random operations and faults on real nodes, one or two minutes for each seed: make chaos CHAOS_SEEDS="7 8"
 	$(BIN)/python -m tests.acceptance.runs.chaos $(CHAOS_SEEDS)
 
 lint: ruff spelling mypy  ## style, formatting, spelling and types
