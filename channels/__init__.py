@@ -25,7 +25,8 @@ small unbatched packets may bypass ZeroMQ on a `direct_link` (see `direct_link_p
 `framed_tcp`). `peers` manages links, `link_events` reacts to link changes, and `timeout_sweep` checks deadlines on a
 `coarse_timer`. `reliable_delivery`, `overflow_policy`, `chunks`, `streams` and `topics` implement the per-channel
 behavior. `heartbeats` detects dead connections, `thread_priority` sets scheduler hints, `security` authenticates peers,
-and `tunnel` carries connections to peers that cannot be dialed. Each module imports only lower layers.
+and `tunnel` carries connections to peers that cannot be dialed. `forks` closes sockets in forked children. Each module
+imports only lower layers.
 
 Wire protocol
 =============

@@ -19,6 +19,8 @@ from contextlib import ExitStack
 
 import msgspec
 
+from channels import forks
+
 HANDSHAKE_TIMEOUT_S = 2.0
 TOKEN_BYTES = KEY_BYTES = 32
 #: Limit on connections that have not sent their token yet.
@@ -87,7 +89,7 @@ async def dial(host: str, port: int, ticket: Ticket) -> socket.socket:
     loop = asyncio.get_running_loop()
     (family, _, _, _, address), *_ = await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM)
     with ExitStack() as on_failure:
-        connection = on_failure.enter_context(socket.socket(family, socket.SOCK_STREAM))
+        connection = on_failure.enter_context(forks.own(socket.socket(family, socket.SOCK_STREAM)))
         connection.setblocking(False)
         await loop.sock_connect(connection, address)
         await loop.sock_sendall(connection, ticket.token)

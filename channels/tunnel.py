@@ -17,6 +17,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Protocol
 
+from channels import forks
 from channels.transport import ChannelName
 
 #: The most that a splice buffers per direction.
@@ -141,7 +142,7 @@ class TunnelEntrance:
     """
 
     def __init__(self, dial: Callable[[], Awaitable[socket.socket]], failed: Callable[[str], None]) -> None:
-        listener = socket.create_server(("127.0.0.1", 0))
+        listener = forks.own(socket.create_server(("127.0.0.1", 0)))
         listener.setblocking(False)
         self.address = f"tcp://127.0.0.1:{listener.getsockname()[1]}"
         self.task = asyncio.get_running_loop().create_task(self._run(listener, dial, failed))
@@ -153,7 +154,7 @@ class TunnelEntrance:
     ) -> None:
         try:
             await readable(listener)
-            with listener.accept()[0] as near:
+            with forks.own(listener.accept()[0]) as near:
                 listener.close()
                 with await dial() as far:
                     await splice(near, far)

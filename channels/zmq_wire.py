@@ -20,6 +20,7 @@ import asyncio
 import secrets
 import struct
 from collections import deque
+from collections.abc import Hashable, Iterator
 from contextlib import suppress
 from functools import partial
 from typing import Any, TypeAlias
@@ -28,6 +29,7 @@ import msgspec
 import zmq
 from zmq.backend import Socket
 
+from channels import forks
 from channels.envelope import VERSION
 from channels.errors import AddressInUse, ChannelError
 from channels.heartbeats import HEARTBEAT_BYTES, PACKET_COST, Heartbeats, credit_in
@@ -189,6 +191,16 @@ class ZmqWire:
         # Keep the configured host with the actual port; ZeroMQ reports 127.0.0.1 as [::ffff:127.0.0.1].
         port = self._bound.getsockopt_string(zmq.LAST_ENDPOINT).rpartition(":")[2]
         self.address = f"{address.rpartition(':')[0]}:{port}"
+        self._bound_key = forks.bound_to(_host_and_port(self._bound.getsockopt_string(zmq.LAST_ENDPOINT)))
+        forks.claim(self, ZmqWire._fork_keys)
+
+    def _fork_keys(self) -> Iterator[Hashable]:
+        if not self._bound.closed:
+            yield self._bound_key
+            for address, path in self._by_address.items():
+                host, port = _host_and_port(address)
+                yield forks.connected_to((host, port))
+                yield forks.connected_to((path.source, port))  # in case the host is a name
 
     def _drive(self, socket: zmq.Socket[bytes], take: Any) -> LoopSocket:
         monitor = socket.get_monitor_socket(_OUT_EVENTS if socket is self._connecting else _IN_EVENTS)
@@ -517,6 +529,11 @@ class ZmqWire:
             for tunnel in pending:
                 tunnel.cancel()
             await asyncio.gather(*pending, return_exceptions=True)
+
+
+def _host_and_port(address: str) -> tuple[str, str]:
+    host, _, port = address.removeprefix("tcp://").rpartition(":")
+    return host, port
 
 
 def _noop() -> None:

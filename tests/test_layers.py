@@ -114,6 +114,7 @@ WAL_TOOLS = {f"{DURABLE}.inspection", f"{DURABLE}.disaster_recovery", f"{DURABLE
 # Modules that the WAL package may import.
 BELOW_DURABLE = {
     DURABLE,
+    "channels.forks",
     "channels.rng",
     "channels.thread_priority",
     "meshnode.errors",
@@ -242,8 +243,8 @@ def test_controller_decision_logic_is_pure() -> None:
 
 def test_code_above_the_facade_imports_no_node_internals() -> None:
     above = modules(*(f"meshnode/{package}" for package in ABOVE))
-    # String and random number helpers, and the API behind the deployment routes.
-    allowed = ("channels.text", "channels.rng", "meshnode.workers.deploy")
+    # String, random number and fork helpers, and the API behind the deployment routes.
+    allowed = ("channels.forks", "channels.text", "channels.rng", "meshnode.workers.deploy")
     used = offenders(above, "channels", *INSIDE)
     assert {path: found for path, names in used.items() if (found := names - under(names, allowed))} == {}
 

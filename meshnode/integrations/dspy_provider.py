@@ -18,6 +18,7 @@ from functools import cache, partial
 from typing import TYPE_CHECKING, Any
 from urllib.parse import quote
 
+from channels import forks
 from meshnode.core.import_hooks import when_imported
 from meshnode.errors import ConfigError, MeshError
 from meshnode.models.gateway_address import BASE_VARIABLE, GatewayAddress, worker_gateway_address
@@ -76,7 +77,7 @@ def _unconnected() -> GatewayAddress:
 def bind_gateway_socket() -> socket.socket:
     """Bind a socket for an in-process gateway, on the reserved port unless another mesh uses it."""
     is_taken = any(reach.base == _unconnected().base for reach in _offered)
-    return _bound(0 if is_taken else _reserved_socket().getsockname()[1])
+    return forks.own(_bound(0 if is_taken else _reserved_socket().getsockname()[1]))
 
 
 def register_placeholder() -> None:

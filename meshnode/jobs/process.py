@@ -12,6 +12,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+from channels import forks
 from meshnode.jobs.log import JobLog
 from meshnode.workers import process_tree
 
@@ -78,6 +79,8 @@ async def run_command(launch: Launch, log: JobLog, may_save: Callable[[], bool] 
     assert supervisor.stdin is not None
     assert supervisor.stdout is not None
     assert supervisor.stderr is not None
+    if (pipe := supervisor.stdin.get_extra_info("pipe") or supervisor.stdin.get_extra_info("socket")) is not None:
+        forks.own_descriptor(supervisor, pipe.fileno())  # the supervisor ends the job when this closes
     tail = bytearray()
     copying = asyncio.create_task(_copy_output(supervisor.stderr, log, tail))
     report = b""

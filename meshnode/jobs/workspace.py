@@ -24,6 +24,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 
+from channels import forks
 from meshnode.core.host.user_directories import unix_user
 from meshnode.core.text.redaction import url_secrets
 from meshnode.errors import StorageError
@@ -111,6 +112,7 @@ class Workspace:
 
     def _lock(self) -> None:
         self.lock_descriptor = os.open(self.root / "owner", os.O_RDWR)
+        forks.own_descriptor(self, self.lock_descriptor)
         fcntl.flock(self.lock_descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
 
     def unlock(self) -> None:

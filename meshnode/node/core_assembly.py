@@ -7,13 +7,14 @@ Components never see the node, only the `Mesh` facade and a callback for fatal e
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Hashable, Mapping
 from contextlib import AsyncExitStack
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import msgspec
 
+from channels import forks
 from meshnode.cluster.absent_servers import AbsentServers
 from meshnode.cluster.invitations.service import Issuer
 from meshnode.cluster.membership.live_slots import LiveSlots
@@ -21,6 +22,7 @@ from meshnode.cluster.membership.service import Membership
 from meshnode.cluster.membership.settings import PROFILES
 from meshnode.cluster.security.factory import open_security
 from meshnode.cluster.security.key_rotation import RotationParticipant, RotationStep
+from meshnode.core.addresses import is_virtual, split_address
 from meshnode.core.host.inherited_settings import MESH_WIDE_SETTINGS
 from meshnode.core.node_identity import PEERS_FILE, Identity, load_mesh_id
 from meshnode.core.runtime.lifetime import Lifetime
@@ -168,6 +170,8 @@ class CoreAssembly(msgspec.Struct, frozen=True, kw_only=True):
             authority=secured.authority if secured else None,
         )
         bound.network.attach(membership)
+        if config.gossip_transport == "tcp":
+            forks.claim(self.directory, _gossip_connections)
         if secured is not None:
             secured.attach(channels, membership)
         for kind, responder in membership.responders().items():
@@ -204,3 +208,8 @@ class CoreAssembly(msgspec.Struct, frozen=True, kw_only=True):
             self.dispatch.serve_raw(command, receive)
         replication.serve()
         return replication
+
+
+def _gossip_connections(directory: MemberDirectory) -> list[Hashable]:
+    members = [] if directory.lifetime.is_closed else directory.members()
+    return [forks.connected_to(split_address(one.address)) for one in members if not is_virtual(one.address)]

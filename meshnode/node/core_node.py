@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, Literal, Self
 
 import structlog
 
+from channels import forks
 from consensus.machines import formats
 from meshnode.cluster.absent_servers import AbsentServers
 from meshnode.core.config.node import Config
@@ -92,6 +93,7 @@ class CoreNode:
         )
         self._parts: CoreComponents | None = None
         self._stack: AsyncExitStack | None = None
+        self._pid: int | None = None  # of the process that started it
         self._serving = self._joined = False
         self._left = asyncio.Event()
         self._lifetime = Lifetime()  # ends together with `_left`
@@ -107,7 +109,8 @@ class CoreNode:
     async def _start(self) -> None:
         if self._stack is not None:
             raise MeshError("this node was already started; create a new one")
-        self._stack = AsyncExitStack()
+        self._stack, self._pid = AsyncExitStack(), os.getpid()
+        self._stack.enter_context(forks.owning_loop())
         self._stack.callback(self.directory.lifetime.close)
         self._stack.callback(register_node_context(self._log_fields))
         try:
@@ -249,8 +252,9 @@ class CoreNode:
         self._mark_left()
 
     async def stop(self) -> None:
-        """Drain and close all components. Idempotent and shielded from cancellation."""
-        await asyncio.shield(self._begin_stop())
+        """Drain and close all components. Idempotent and shielded from cancellation. A no-op in a forked child."""
+        if self._pid in (None, os.getpid()):
+            await asyncio.shield(self._begin_stop())
 
     def _begin_stop(self) -> asyncio.Task[None]:
         if self._stopping is None:

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
+from channels import forks
 from channels.errors import AddressInUse
 from channels.spec import Timing
 from channels.transport import ChannelName, Channels
@@ -87,9 +88,9 @@ async def bind(
         stack.push_async_callback(channels.close)
         dispatch.attach(channels)
         gossip, tcp_listener = _bind_base_port(config)
-        stack.callback(gossip.close)
+        stack.callback(forks.own_listener(gossip).close)
         if tcp_listener is not None:
-            stack.callback(tcp_listener.close)
+            stack.callback(forks.own_listener(tcp_listener).close)
     local = {name: local_address(config.bind, _port_of(address)) for name, address in channels.addresses.items()}
     network.use_sockets(gossip, tcp_listener, local)
     listener = None

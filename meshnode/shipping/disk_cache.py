@@ -19,6 +19,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
 from typing import IO, TypeVar
 
+from channels import forks
 from meshnode.core.host.atomic_files import write_atomic
 from meshnode.core.host.disk_reserve import is_nearly_full
 from meshnode.core.host.private_files import private_opener
@@ -110,7 +111,7 @@ class DiskCache:
         """Return the locked file, or raise BlockingIOError."""
         with contextlib.ExitStack() as stack:
             file = stack.enter_context(open(self._root / name, "ab", opener=private_opener))
-            fcntl.flock(file, mode | fcntl.LOCK_NB)
+            fcntl.flock(forks.own(file), mode | fcntl.LOCK_NB)
             if not os.fstat(file.fileno()).st_nlink:  # evicted between the open and the lock
                 raise BlockingIOError
             stack.pop_all()

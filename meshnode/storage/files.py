@@ -26,6 +26,7 @@ from typing import Any, BinaryIO, NamedTuple, TypeVar
 
 import msgspec
 
+from channels import forks
 from meshnode.core.decode_errors import UNDECODABLE
 from meshnode.core.host.atomic_files import sync_file, sync_folder, write_atomic
 from meshnode.core.host.disk_reserve import room_bytes
@@ -315,7 +316,7 @@ class FileRuns(Runs):
         self._require_room(len(data))
         try:
             with self._lock, open(file, "a+b", opener=private_opener) as opened:
-                fcntl.flock(opened, fcntl.LOCK_EX)
+                fcntl.flock(forks.own(opened), fcntl.LOCK_EX)
                 _cut_torn_line(opened)
                 opened.write(data)
                 opened.flush()

@@ -11,6 +11,7 @@ import contextlib
 import subprocess
 import sys
 
+from channels import forks
 from meshnode.workers import process_tree
 
 _SCRIPT = r"""
@@ -41,6 +42,8 @@ class OrphanReaper:
                 stderr=subprocess.DEVNULL,
                 start_new_session=True,
             )
+            assert self._shell.stdin is not None
+            forks.own(self._shell.stdin)  # the shell waits for this pipe to close
 
     def add(self, group: int) -> None:
         """Kill this process group when the node dies."""

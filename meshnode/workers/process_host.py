@@ -25,6 +25,7 @@ from typing import Any
 import structlog
 import zmq
 
+from channels import forks
 from channels.socket import LoopSocket
 from meshnode.core.decode_errors import UNDECODABLE
 from meshnode.core.host.socket_directories import socket_creation_error, socket_directory
@@ -151,6 +152,7 @@ class ProcessHost:
         except zmq.ZMQError as error:
             raise OSError(error.errno, error.strerror, directory) from None
         self._endpoint = endpoint
+        forks.claim(self, lambda host: [forks.bound_to(f"{one}/pool") for one in host._directories])
 
     def _mark_of(self, name: str) -> str:
         return f"{self._mark}-{name}."  # the dot keeps worker-1 from matching worker-10

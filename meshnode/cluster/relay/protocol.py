@@ -22,6 +22,7 @@ from typing import Annotated, TypeAlias, TypeVar
 
 import msgspec
 
+from channels import forks
 from channels.direct_handshake import receive_exactly
 from channels.transport import ChannelName
 from meshnode.cluster.membership.messages import JoinRejection, JoinRequest, JoinResponse
@@ -85,7 +86,7 @@ async def connect(address: str) -> socket.socket:
     for family, _, _, _, resolved in await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM):
         try:
             with ExitStack() as on_failure:
-                connection = on_failure.enter_context(socket.socket(family, socket.SOCK_STREAM))
+                connection = on_failure.enter_context(forks.own(socket.socket(family, socket.SOCK_STREAM)))
                 connection.setblocking(False)
                 await _finish_connecting(connection, resolved)
                 on_failure.pop_all()

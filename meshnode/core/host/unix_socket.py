@@ -12,6 +12,7 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import TypeAlias
 
+from channels import forks
 from meshnode.core.decode_errors import UNDECODABLE
 from meshnode.core.host.socket_directories import require_socket_directory
 
@@ -47,6 +48,7 @@ class UnixSocketServer:
     async def open(self) -> None:
         """Start listening on the socket."""
         self._server = await asyncio.start_unix_server(self._serve, self.path)
+        forks.claim(self, lambda one: [forks.bound_to(one.path)])
         os.chmod(self.path, 0o600)
 
     async def close(self) -> None:

@@ -9,6 +9,7 @@ from functools import partial
 
 from starlette.types import ASGIApp
 
+from channels import forks
 from meshnode.core.addresses import join_address
 from meshnode.core.asgi_server import AsgiServer
 from meshnode.errors import ConfigError
@@ -54,4 +55,4 @@ def listen(host: str, port: int) -> socket.socket:
                 f"port with --port"
             ) from None
         raise ConfigError(f"can't listen on {join_address(host, port)}: {error.strerror}") from None
-    return listener
+    return forks.own_listener(listener)

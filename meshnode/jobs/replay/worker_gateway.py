@@ -18,6 +18,7 @@ from weakref import WeakSet
 
 import httptools
 
+from channels import forks
 from consensus.machines.runs import RunRecord
 from meshnode.errors import MeshError, UnknownMethod, Unreachable
 from meshnode.gateway.app import MAX_BODY
@@ -92,6 +93,7 @@ class WorkerGateway:
     async def _open(self, variables: dict[str, str]) -> None:
         enter = self.stack.enter_context
         server = enter(closing(await asyncio.start_server(self._serve, "127.0.0.1", 0, backlog=1024)))
+        forks.claim(server, lambda one: [forks.bound_to(each.getsockname()) for each in one.sockets])
         theirs, mine = urlsplit(variables[GATEWAY_VARIABLE]).netloc, f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
         notes = enter(tempfile.TemporaryDirectory(prefix="meshnode-notes-"))
         self._notes = enter(os.fdopen(os.open(Path(notes, "notes"), os.O_RDONLY | os.O_CREAT), "rb", 0))

@@ -11,6 +11,7 @@ from typing import Any
 import httpx2
 from socksio import SOCKSError
 
+from channels import forks
 from meshnode.errors import ConfigError, MeshError, MeshTimeout, RemoteError, TooLarge, Unreachable
 from meshnode.models.endpoints.billable import mark_reached
 from meshnode.models.http_client.client_settings import ClientSettings
@@ -54,6 +55,10 @@ class HttpxTransport:
 
         async def trace(event: str, details: Mapping[str, Any]) -> None:
             nonlocal is_sent
+            if event.endswith(("connect_tcp.complete", "start_tls.complete")):
+                stream = details["return_value"]
+                if (connection := stream.get_extra_info("socket")) is not None:
+                    forks.own_descriptor(stream, connection.fileno())
             if event.endswith("send_request_body.started") and details["request"].method != b"CONNECT":
                 if connecting.expired():
                     raise TimeoutError

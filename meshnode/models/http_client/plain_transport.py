@@ -14,6 +14,7 @@ from urllib.parse import SplitResult
 
 import httptools
 
+from channels import forks
 from meshnode.errors import MeshError, MeshTimeout, RemoteError, TooLarge, Unreachable
 from meshnode.models.endpoints.billable import mark_reached
 from meshnode.models.http_client.responses import IDLE_S, MAX_BODY_BYTES, UpstreamResponse, is_event_stream
@@ -78,6 +79,8 @@ class HttpConnection(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Store the transport."""
         self._transport = transport  # type: ignore[assignment] # uvloop's transport is duck-typed
+        if (connection := transport.get_extra_info("socket")) is not None:
+            forks.own_descriptor(self, connection.fileno())
 
     def data_received(self, data: bytes) -> None:
         """Parse received bytes and forward stream data immediately."""

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import fcntl
 import os
+from contextlib import suppress
 from pathlib import Path
 
+from channels import forks
 from meshnode.errors import DirectoryInUse
 from meshnode.state.wal.errors import unusable
 
@@ -25,6 +27,7 @@ class DirectoryLock:
             self._descriptor = os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         except OSError as error:
             raise unusable(directory, error) from None
+        forks.own_descriptor(self, self._descriptor)
         try:
             fcntl.flock(self._descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
@@ -46,5 +49,7 @@ class DirectoryLock:
     def release(self) -> None:
         """Release the lock. Idempotent."""
         if self._descriptor >= 0:
+            with suppress(OSError):  # a child that has just been forked may not have closed its copy yet
+                fcntl.flock(self._descriptor, fcntl.LOCK_UN)
             os.close(self._descriptor)
             self._descriptor = -1

@@ -31,6 +31,7 @@ from typing import IO
 import msgspec
 import structlog
 
+from channels import forks
 from meshnode.core.decode_errors import UNDECODABLE
 from meshnode.core.host.atomic_files import sync_folder, write_atomic
 from meshnode.core.host.private_files import private_opener
@@ -127,7 +128,7 @@ class AppStore:
 
     def lock(self) -> None:
         """Lock the directory and remove incomplete pushes. Raises ConfigError."""
-        held = open(self.root / LOCK, "ab", opener=private_opener)  # noqa: SIM115 - held until `release`
+        held = forks.own(open(self.root / LOCK, "ab", opener=private_opener))  # noqa: SIM115 - held until `release`
         try:
             fcntl.flock(held, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except OSError:
