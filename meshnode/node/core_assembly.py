@@ -148,6 +148,9 @@ class CoreAssembly(msgspec.Struct, frozen=True, kw_only=True):
             self.mesh.apply(change)
             membership_log.record(change)
             self.absent_servers.apply(change)
+            peer, is_newly_suspect = change.member.node_id, change.member.state == "suspect" != change.before
+            if is_newly_suspect and any(channels[name].in_flight_with(peer) for name in channels.addresses):
+                membership.probe_on_hint(peer)  # a rumor must not end work on a connection that still responds
 
         def forgotten(node_id: str) -> None:
             bound.network.routes.forget(node_id)
