@@ -175,8 +175,8 @@ class CoreNode:
         """Hand over this node's runs and vote, the first step of `leave`. The last voter keeps its vote if it must.
 
         Return the `durability`, `failure_tolerance` and `voters_down` of the mesh without this node, as in `status`.
-        `needed_by` names the nodes that may still need its data: none after a confirmed handover, and otherwise all
-        that have not retired. The result is empty if the node is already offline, or has no other node to leave behind.
+        Unless the handover is confirmed, `needed_by` names any nodes that have not retired, and so may need this one's
+        data. The result is empty if the node is already offline, or has no other node to leave behind.
         Unless forced, raises Unreachable and keeps serving if no other node can take a run's only copy.
         """
         if self._parts is not None and not self._left.is_set():
@@ -193,7 +193,9 @@ class CoreNode:
         log.info("retiring from the mesh", remaining=remaining["durability"])
         present = [one.name for one in others if one.state in ("alive", "suspect") and not one.retiring]
         needed_by = sorted({*present, *self.absent_servers.names})
-        return remaining | {"needed_by": [] if needed_by and await self._is_replaced(remaining) else needed_by}
+        if needed_by and not await self._is_replaced(remaining):
+            remaining["needed_by"] = needed_by
+        return remaining
 
     async def _is_replaced(self, remaining: Mapping[str, Any]) -> bool:
         """Whether another leader has committed a configuration without this node's vote.

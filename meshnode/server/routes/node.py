@@ -106,6 +106,8 @@ async def leave(request: Request) -> Response:
     """Retire the node, then drain it in the background, so that the response is sent before the server stops."""
     node = node_of(request)
     remaining = await node.retire(force=request.query_params.get("force") in ("true", "1"))
+    if remaining:
+        remaining.setdefault("needed_by", [])  # only an earlier release omits it
     state = request.app.state
     if not hasattr(state, "leaving"):
         state.leaving = asyncio.get_running_loop().create_task(node.drain(), name="leave")

@@ -14,7 +14,7 @@ from tests.support.waiting import until
 async def test_a_confirmed_handover_frees_the_data(nodes: Nodes, tmp_path: Path, name: str) -> None:
     nodes.gossip_profile = "lan"
     await nodes.start_voters(3, tmp_path)
-    assert (await nodes[name].leave())["needed_by"] == []
+    assert "needed_by" not in await nodes[name].leave()
 
 
 @pytest.mark.parametrize(("end", "needed_by"), [("stop", ["b"]), ("crash", ["b"]), ("leave", [])])
@@ -25,7 +25,7 @@ async def test_the_only_voter_is_needed_until_the_other_server_retires(
     await until(lambda: len(a.members()) == 2)
     await (nodes.crash("b") if end == "crash" else getattr(b, end)())
     await until(lambda: a.members()[1].state in ("dead", "left"), "b to be gone")
-    assert (await a.leave())["needed_by"] == needed_by
+    assert (await a.leave()).get("needed_by", []) == needed_by
     await a.stop()
     restarted = await nodes.start("a", data_dir=tmp_path / "a", seeds=[], join_timeout_s=1)
     assert (await restarted.leave()).get("needed_by", []) == needed_by
