@@ -36,7 +36,7 @@ import hashlib
 import itertools
 import struct
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import Any, TypeAlias
+from typing import Any, TypeAlias, get_args
 
 import msgspec
 
@@ -60,6 +60,7 @@ Command: TypeAlias = (
     | api_keys.Command
     | promotions.Command
 )
+_OF_VARIABLES = frozenset({*get_args(variables.Command), *variables.FENCED})
 _OF_SESSIONS = (sessions.Start, sessions.Renew, sessions.Stop)
 _OF_ROUNDS = (rounds.OpenRound, rounds.Submit, rounds.Commit, rounds.Show, rounds.Proceed, rounds.Settle)
 _OF_LEDGER = (ledger.Limit, ledger.Take)
@@ -143,7 +144,8 @@ _SET_PREFIX = _encoder.encode(variables.Set("", 0))[:5]  # an array of seven, ta
 _result_decoder: msgspec.msgpack.Decoder[Any] = msgspec.msgpack.Decoder(Result)
 _advance_decoder = msgspec.msgpack.Decoder(Advance)
 _SETS_PREFIX = _encoder.encode(variables.Sets("", [], "", []))[:6]  # an array of five, tagged "sets"
-_PLAIN_PREFIXES = (_SET_PREFIX, _SETS_PREFIX)
+_COMPARE_PREFIX = _encoder.encode(variables.Compare("", 0, 0))[:9]  # an array of seven, tagged "compare"
+_PLAIN_PREFIXES = (_SET_PREFIX, _SETS_PREFIX, _COMPARE_PREFIX)
 _ADVANCE_PREFIX = _encoder.encode(Advance(0))[:2]  # an array of two, tagged 3
 _header_decoder = msgspec.msgpack.Decoder(_Header)
 _sessions_decoder = msgspec.msgpack.Decoder(list[sessions.Session])
@@ -166,18 +168,8 @@ def decode_command(data: bytes) -> Command:
     return command
 
 
-def is_packable(command: Command) -> bool:
-    """Whether a command can be batched with `encode_all`. Earlier releases would skip a whole batch with JSON."""
-    return (
-        type(command) is variables.Set
-        and not command.metadata
-        and not command.version
-        and type(command.value) is not Json
-    )
-
-
 def encode_all(commands: Sequence[variables.Set]) -> bytes:
-    """Encode packable commands as the payload of a Runs."""
+    """Encode unconditional Sets without metadata as the payload of a Runs."""
     return _encoder.encode(variables.packed(commands))
 
 
@@ -198,7 +190,7 @@ def encode_advance(log_ms: int) -> bytes:
 
 
 def formats_wanted(entries: Iterable[bytes]) -> set[int]:
-    """Return the state formats that the entries' commands need to take full effect. Plain Sets add none."""
+    """Return the state formats that the entries' commands need to take full effect. Plain writes add none."""
     wanted = set()
     for data in map(clients.command_in, entries):
         if data is None or data.startswith(_PLAIN_PREFIXES):
@@ -221,7 +213,7 @@ def nests_too_deep(entry: bytes) -> bool:
     if command is None:
         return is_too_deep(entry)
     # These prefixes fix the field count, so the decoder has no unknown fields to skip.
-    return not command.startswith(_PLAIN_PREFIXES) and is_too_deep(command)
+    return not command.startswith((_SET_PREFIX, _SETS_PREFIX)) and is_too_deep(command)
 
 
 #: Decodes `clients.Applied.result`; raises msgspec.DecodeError.
@@ -455,12 +447,14 @@ class Machine:
                 if change is not None:
                     self._changes.append(change)
                 return _encoder.encode(result)
-            command = decode_command(data)
+            command: Any = decode_command(data)
         except MALFORMED:  # msgspec's error text varies between versions
             return _encoder.encode(refuse("command", "malformed", "this release cannot decode it").refusal)
         early = formats.too_early(self.format, command)
         if early is not None:
             return _encoder.encode(early)
+        if type(command) in _OF_VARIABLES:  # first, because each failing isinstance is slow on a struct
+            return _encoder.encode(self._run_variable(index, version, command))
         if isinstance(command, _OF_SESSIONS):
             return _encoder.encode(self._run_session(index, version, command))
         if isinstance(command, _OF_ROUNDS):
@@ -474,17 +468,17 @@ class Machine:
             return _encoder.encode(self._apply_to_runs(command))
         if isinstance(command, api_keys.COMMANDS):
             return _encoder.encode(self.api_keys.apply(command))
-        if isinstance(command, promotions.COMMANDS):
-            return _encoder.encode(self.promotions.apply(command))
-        refusal = self._without_session(command)
-        if refusal is not None:
+        return _encoder.encode(self.promotions.apply(command))
+
+    def _run_variable(self, index: int, version: int, command: variables.Command) -> Result:
+        if type(command) is not variables.Compare and (refusal := self._without_session(command)) is not None:
             if isinstance(command, variables.FENCED):
                 self.fenced_index = index
-            return _encoder.encode(refusal)
+            return refusal
         result, change = self.variables.apply(version, self.log_ms, command)
         if change is not None:
             self._changes.append(change)
-        return _encoder.encode(result)
+        return result
 
     def _apply_to_runs(self, command: runs.Command) -> runs.RunRecord | Refusal:
         keeps_ended = self.format >= formats.SINCE[runs.AdoptRun]

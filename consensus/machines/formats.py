@@ -34,6 +34,8 @@ import msgspec
 from consensus.machines import api_keys, ledger, promotions, rounds, runs, variables
 from consensus.machines.values import Json, Refusal, refuse
 
+_REGISTERS = (variables.Register, variables.FencedRegister)
+
 FIRST = 2  # the first released format; format 1 used entry indexes as versions
 
 #: The format that introduced each command type; FIRST for types not listed.
@@ -87,7 +89,7 @@ def too_new(found: int) -> str:
 
 def needed_by(command: Any) -> int:
     """Return the format that a command needs."""
-    is_json = isinstance(command, variables.Register) and type(command.declaration.initial) is Json
+    is_json = type(command) in _REGISTERS and type(command.declaration.initial) is Json
     return SINCE.get(Json if is_json else type(command), FIRST)
 
 

@@ -53,6 +53,7 @@ log = structlog.get_logger("meshnode.variables")
 
 T = TypeVar("T")
 _MISSING: Any = object()
+_SCALARS = frozenset({bool, int, float, str})  # stored as they are
 WRITE_TIMEOUT_S = 10.0
 OWN_WRITES_S = 2.0  # how long a cached read waits for this node's writes, in case of a partition
 
@@ -158,7 +159,7 @@ class Variables:
         self, name: str, value: Any, *, metadata: Mapping[str, str] | None = None, timeout_s: float = WRITE_TIMEOUT_S
     ) -> int:
         """Change a value and return its version. Raises InvalidInput, NoLeader or OutcomeUnknown."""
-        if isinstance(value, CONTAINERS):
+        if type(value) not in _SCALARS:
             value = await self._stored(name, value)
         command = Set(name, value, dict(metadata) if metadata else {}, self._writer, time.time_ns() // 1_000_000)
         result = await self._write(command, timeout_s)
@@ -333,7 +334,8 @@ class Variables:
 
     async def _write(self, command: Set | Compare, timeout_s: float) -> Result:
         """Propose a write, after registering the app's declaration if the variable does not exist."""
-        self._check_backend()
+        if self.mismatch() is not None:  # saves each write a call
+            self._check_backend()
         state, name = self._state, command.name
         if state.machine.variables.check(command) is None:
             try:

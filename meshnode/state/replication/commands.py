@@ -12,7 +12,6 @@ from consensus.machines.composite import (
     decode_results,
     encode_all,
     encode_command,
-    is_packable,
     unpacked_answers,
 )
 from consensus.machines.values import MAX_TEXT_LENGTH, Refusal
@@ -49,11 +48,11 @@ class MachineCommandCodec:
     def size(self, command: Command) -> int | None:
         """Estimate the size of a packable Set, or return None for any other command.
 
-        Commands that might fail to encode are not packed, so that the error affects only their own caller.
+        Commands that might fail to encode are not packed, so that the error affects only their own caller. Nor is JSON,
+        because earlier releases would skip the whole batch.
         """
-        if not is_packable(command):
+        if type(command) is not Set or command.metadata or command.version:
             return None
-        assert isinstance(command, Set), "only Set commands can be packed"
         value, wall_ms = command.value, command.wall_ms
         if not (command.name.isascii() and command.writer.isascii() and 0 <= wall_ms < _LARGEST):
             return None
