@@ -20,6 +20,7 @@ import structlog
 
 from meshnode.core.backoff import backoff_delay
 from meshnode.errors import AppError, MeshError
+from meshnode.recovery import Reason
 from meshnode.workers.hosts import Host
 from meshnode.workers.pool_records import Limits
 from meshnode.workers.process_stats import free_bytes
@@ -318,7 +319,8 @@ class WorkerSupervisor:
             return
         why = member.kill_reason or how
         if not member.ready.done():
-            member.ready.set_exception(AppError(f"a worker {why} before the app was loaded; see its stderr"))
+            problem = f"a worker {why} before the app was loaded; see its stderr"
+            member.ready.set_exception(AppError(problem, reason=Reason.WORKER_ENDED))
         worked = self._pool.on_left(member, why)
         position = member.place
         if self._closing or member.retiring or position.worker != name or position.retry is not None:

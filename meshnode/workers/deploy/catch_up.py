@@ -3,17 +3,20 @@
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 
 from channels.rng import chance
 from meshnode.core.fan_out import request_all
 from meshnode.errors import AppError, MeshError
 from meshnode.mesh import Mesh
+from meshnode.recovery import Reason
 from meshnode.workers.deploy.app_store import Push
 from meshnode.workers.deploy.receiver import AppReceiver, GetDeployStatus
 
 PUSHES_LEVEL = 2  # the protocol level from which a host reports its pushes
 TICK_S = 0.5
 RETRY_S = 5.0
+ATTEMPTS = 3  # at a push whose worker ends while it loads the app
 STATUS_TIMEOUT_S = 2.0
 PEERS_PER_TICK = 8
 
@@ -54,13 +57,18 @@ class CatchUp:
 
     async def run(self) -> None:
         """Check and catch up, until cancelled."""
+        failures: Counter[int] = Counter()
         while True:
             if self._missed is not None:
                 (peer, push), self._missed = self._missed, None
                 try:
                     await self._receiver.catch_up(peer, push)
-                except AppError:
-                    self._unbuilt = push.serial
+                except AppError as error:
+                    failures[push.serial] += 1
+                    if error.reason == Reason.WORKER_ENDED and failures[push.serial] < ATTEMPTS:
+                        await asyncio.sleep(RETRY_S)
+                    else:
+                        self._unbuilt = push.serial
                 except MeshError:
                     await asyncio.sleep(RETRY_S)
                 self._asked.clear()  # another peer may know of a later push

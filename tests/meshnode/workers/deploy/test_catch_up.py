@@ -7,7 +7,7 @@ import pytest
 from meshnode.errors import MeshError
 from meshnode.programs.app import App
 from meshnode.shipping.bundle import file_of
-from meshnode.workers.deploy import initial_app
+from meshnode.workers.deploy import catch_up, initial_app
 from meshnode.workers.deploy.app_store import AppStore, Push
 from meshnode.workers.deploy.receiver import DeployApp, RollBackApp
 from meshnode.workers.deploy.sender import push, roll_back
@@ -23,13 +23,20 @@ app.program("qa")(lambda: lambda inputs: {{"answer": {answer!r}}})
 """
 
 
+DIES_ONCE_ON_B = """
+if "/b/" in os.path.abspath(__file__) and not os.path.exists({marker!r}):
+    open({marker!r}, "w").close()
+    os.kill(os.getpid(), 9)
+"""
+
+
 def files(answer, *, fails_on_b=False):
     return [file_of("app.py", APP.format(answer=answer, fails=fails_on_b).encode())]
 
 
 @pytest.mark.slow
 @pytest.mark.real_workers
-async def test_a_returning_host_catches_up_or_stops_serving(lab, monkeypatch):
+async def test_a_returning_host_catches_up_or_stops_serving(lab, monkeypatch, tmp_path):
     async def load_aside(location, folder):  # a node also imports its app, which must not stay in this process
         app = App()
         app._loaded_from = location
@@ -37,6 +44,7 @@ async def test_a_returning_host_catches_up_or_stops_serving(lab, monkeypatch):
         return app
 
     monkeypatch.setattr(initial_app, "load_app_aside", load_aside)
+    monkeypatch.setattr(catch_up, "RETRY_S", 0.1)
     a = await lab.start("a")
 
     async def return_after(change):
@@ -54,6 +62,9 @@ async def test_a_returning_host_catches_up_or_stops_serving(lab, monkeypatch):
     assert await answer_of(await return_after(lambda: push(a.mesh, files("fix"), (), {}))) == "fix"
     assert await answer_of(await return_after(lambda: roll_back(a.mesh, (), {}))) == "first"
     assert await answer_of(await return_after(lambda: push(a.mesh, files("canary"), ["a"], {}))) == "first"
+    killed = (APP.format(answer="again", fails=False) + DIES_ONCE_ON_B.format(marker=str(tmp_path / "died"))).encode()
+    assert await answer_of(await return_after(lambda: push(a.mesh, [file_of("app.py", killed)], (), {}))) == "again"
+    assert (tmp_path / "died").exists()
     b = await return_after(lambda: push(a.mesh, files("broken", fails_on_b=True), (), {}))
     await until(lambda: "a package is missing" in b.health()["workers"]["problem"])
     with pytest.raises(MeshError):
