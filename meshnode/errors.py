@@ -318,7 +318,7 @@ class SnapshotDamaged(StorageError):
     """A snapshot is corrupt or truncated, starting at `offset` of `file`."""
 
     code = "snapshot_damaged"
-    advice = "Restore the file; with other voters alive, an empty directory will do."
+    advice = "Restore the file; if the other voters have a leader, an empty directory will do."
 
     def __init__(self, file: Path, offset: int, what: str) -> None:
         super().__init__(f"{file}: damaged at offset {offset}: {what}")
