@@ -25,7 +25,7 @@ log = structlog.get_logger("meshnode.membership")
 EVENT_BYTES = 512  # payload of an event or query
 ANSWER_BYTES = 1000  # payload of an answer
 
-_RUNNING_HANDLERS_MAX = 64  # concurrent async handlers; further events are dropped
+_RUNNING_HANDLERS_MAX = 64  # concurrent async handlers; further queries get no result
 
 OnEvent = Callable[[str, bytes], Any]  # (node id of the sender, payload); may be async
 #: (requester's node id, payload) -> response or None; may be async.
