@@ -158,6 +158,11 @@ def test_data_is_needed_while_another_server_is_only_stopped(machines: list[Mach
     box("down")
     server("raft remove box")
     assert "you can delete" in server("down --leave")
+    move = box("down --leave").rpartition("run: ")[2].partition(" && meshnode ")[0]
+    box(f"up {box.flags}")
+    other_key = (key := box.home / key.relative_to(server.home)).read_bytes()
+    assert subprocess.run(["sh", "-c", move]).returncode
+    assert key.read_bytes() == other_key
 
 
 ASK = """

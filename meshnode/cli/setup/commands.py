@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import shlex
 import time
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, replace
@@ -238,8 +237,9 @@ def down(leave: bool, force: bool, as_json: bool) -> None:
         elif keeps_vote:
             print_status("the node was not running, so it handed over nothing; to retire it, start it and leave again")
         if keeps_vote:
-            undo = f"mv {shlex.quote(str(archive))}/* {shlex.quote(str(saved.directory))} && meshnode up"
-            print_status(f"the mesh may need the key and data in {archive}; to start this node again, run: {undo}")
+            print_status(f"the mesh may need the key and data in {archive}, so keep them")
+            undo = f"{saved.restore_command(archive)} && meshnode up"
+            print_status(f"to start this node again, leave any other mesh first, and run: {undo}")
         else:
             print_status(f"this machine has left the mesh; its key and data are in {archive}, which you can delete")
 

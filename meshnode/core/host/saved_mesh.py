@@ -16,6 +16,7 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import shlex
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -120,6 +121,11 @@ class SavedMesh:
                 with contextlib.suppress(FileNotFoundError):
                     (self.directory / entry).rename(archive / entry)
         return archive
+
+    def restore_command(self, archive: Path) -> str:
+        """Return a shell command that undoes `archive`. It fails instead of overwriting another mesh's files."""
+        settings, source, target = (shlex.quote(str(one)) for one in (self.directory / _FILE, archive, self.directory))
+        return f"test ! -e {settings} && mv {source}/* {target}"
 
     @contextlib.contextmanager
     def _writing(self) -> Iterator[None]:
