@@ -10,6 +10,7 @@ import click
 from meshnode.cli.common.options import json_option
 from meshnode.cli.common.output import print_json, print_status, print_table
 from meshnode.cli.connection.http_client import get
+from meshnode.core.host.saved_mesh import load_saved_mesh
 from meshnode.errors import MeshError
 
 docker_option = click.option("--docker", "in_docker", is_flag=True, help="Use containers instead of processes.")
@@ -172,17 +173,18 @@ def _nodes(in_docker: bool, project: str) -> list[dict[str, Any]]:
 def _process_hints(nodes: list[dict[str, Any]], program: str | None) -> dict[str, str]:
     first, last = nodes[0]["name"], nodes[-1]["name"]
     needed = "" if program else "    # needs an --app; `meshnode init` writes a small one"
+    node = "" if load_saved_mesh() is None else f" --node {first}"  # a saved mesh takes precedence over the cluster
     return {
         "dashboard": f"http://{nodes[0]['http']}/",
-        "members": "meshnode members",
-        "set": "meshnode vars register temperature float 0.7",
-        "read": "meshnode vars get temperature",
+        "members": f"meshnode members{node}",
+        "set": f"meshnode vars register temperature float 0.7{node}",
+        "read": f"meshnode vars get temperature{node}",
         "call": f"meshnode call METHOD ARGS-JSON --on {last} --node {first}    # a handler of your --app",
         "one more": f"meshnode start --port 0 --seed {nodes[0]['gossip']}",
         "logs": "meshnode cluster logs -f",
         "stop": "meshnode cluster down",
         # The suggested next command comes last. Without --node, it uses any node of the cluster.
-        "evaluate": f"meshnode eval {program or 'PROGRAM'} DATA.jsonl --metric exact{needed}",
+        "evaluate": f"meshnode eval {program or 'PROGRAM'} DATA.jsonl --metric exact{node}{needed}",
     }
 
 

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from meshnode.cli.cluster import commands
 from meshnode.core.host.node_registry import registered
 from tests.meshnode.cli.command import CommandLine
 from tests.support.ports import free_base
@@ -28,6 +29,13 @@ async def test_cluster_prints_next_steps_and_shows_logs(meshnode: CommandLine) -
         down = await meshnode.run("cluster", "down", "--json")
     assert down.json["stopped"] == ["node-1"]
     assert (await meshnode.run("cluster", "logs")).error == "no cluster is up, so there are no logs"
+
+
+@pytest.mark.parametrize("saved", [None, "a mesh"])
+def test_next_steps_never_act_on_a_saved_mesh(saved, monkeypatch) -> None:
+    monkeypatch.setattr(commands, "load_saved_mesh", lambda: saved)
+    hints = commands._process_hints([{"name": "node-1", "http": "host:5", "gossip": "host:0"}], "qa")
+    assert {"--node node-1" in hints[step] for step in ("members", "set", "read", "evaluate")} == {bool(saved)}
 
 
 @pytest.mark.slow
