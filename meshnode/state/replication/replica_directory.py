@@ -21,8 +21,9 @@ MAX_LOOKUPS = 4  # peers queried per lookup, one at a time
 LOOKUP_TIMEOUT_S = 1.0
 STUCK_S = 8.0  # far longer than an election
 STUCK = (
-    "no voter is known to be down, yet none is elected; if a voter's `raft/` was lost or removed, run "
-    "`meshnode raft recover` on the node with the newest log, or `meshnode restore`"
+    "no voter is known to be down, so check this node's network; only if `meshnode status` shows no leader on any "
+    "voter, and a voter's `raft/` was lost or removed, run `meshnode raft recover` on the node with the newest log, or "
+    "`meshnode restore`"
 )
 
 
