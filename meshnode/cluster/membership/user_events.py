@@ -1,8 +1,8 @@
 """User events and queries: short messages gossiped to every member.
 
-An event is fire and forget: each live member receives it once, usually within a second, in no particular order. A query
-collects responses until every member has responded or it times out. Each response is one datagram, sent twice. Use a
-peer request for larger payloads.
+An event is fire and forget: each connected member receives it once, usually within a second, in no particular order. A
+query collects responses until every member has responded or it times out. Each response is one datagram, sent twice.
+Use a peer request for larger payloads.
 """
 
 from __future__ import annotations
