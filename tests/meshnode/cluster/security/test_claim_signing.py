@@ -76,8 +76,9 @@ def test_claims_signed_by_their_author_are_accepted() -> None:
     assert (a.believes(b), a.believes(c)) == ("alive", "alive")
     a.hears(c.authority.sign(Suspect(b.node_id, 1, c.node_id)))
     assert a.believes(b) == "suspect"
-    a.hears(c.authority.sign(Dead(b.node_id, 1, c.node_id)))
-    assert a.believes(b) == "dead"
+    a.hears(dead := c.authority.sign(Dead(b.node_id, 1, c.node_id)))
+    a.swim.tick(30)  # so that it can verify the claim
+    assert (a.believes(b), a.swim._view.table.get(b.node_id).claim) == ("dead", encode(dead))
     a.hears(b.alive(2))
     assert a.believes(b) == "alive"
     a.hears(b.authority.sign(Left(b.node_id, 2)))
