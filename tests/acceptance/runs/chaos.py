@@ -89,7 +89,7 @@ class Storm:
             world.restart_all()
             return
         process = psutil.Process(process_id(self.cluster, node))
-        with world.fault(kind, node, f"for {seconds} s"):
+        with world.fault(kind, None if kind == "vendor error" else node, f"for {seconds} s"):
             if kind == "vendor error":
                 world.vendor.error = rng.choice([429, 500])
                 time.sleep(seconds)
