@@ -1,23 +1,27 @@
 """One member loses its network and returns, while jobs on the others wait for the vendor."""
 
-import os
 import time
 
 import pytest
 
 from tests.acceptance.runs import checker
-from tests.acceptance.runs.network import CLIENT, private_hosts
+from tests.acceptance.runs.network import CLIENT, HOSTS, USERS, Network
 from tests.acceptance.runs.world import AMPLE_CENTS, PLAIN_JOB, running_world
+from tests.netns.conftest import in_lab
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.timeout(400), pytest.mark.skipif(os.geteuid() != 0, reason="cutting links requires root")]
+pytestmark = pytest.mark.timeout(400)
 
 CUT_S = 22.0  # long enough for the member to declare the others dead, and too short for its gossip to end
 
 
 @pytest.fixture(scope="module")
-def world():
-    with private_hosts() as network, running_world(network=network) as world:
+def world(tmp_path_factory):
+    with (
+        in_lab(tmp_path_factory.mktemp("hosts"), "lan", tuple(HOSTS.values())) as lab,
+        (network := Network(lab)).inside(USERS),
+        running_world(network=network) as world,
+    ):
         yield world
 
 
