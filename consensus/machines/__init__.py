@@ -5,6 +5,7 @@
     sessions.py    Start, Renew, Stop -> Granted, Stopped, Refusal; expiry by log time
     ledger.py      Limit, Take -> Limited, Taken, Refusal: mesh-wide limits
     runs.py        CreateRun, ClaimRun, SetCopies, ReportRun, ControlRun -> RunRecord, Refusal: detached runs
+    run_accounts.py  opens and closes the ledger accounts of detached runs and sweeps with their commands
     api_keys.py    AddKey, RevokeKey -> ApiKey, Refusal: personal API keys
     promotions.py  Promote, RollBack -> HistoryEntry, Refusal: the default state of each program
     composite.py   combines them in one `Machine` behind Raft client sessions; snapshot, restore, digest

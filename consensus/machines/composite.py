@@ -44,6 +44,7 @@ from consensus.bft.certificate import Verify
 from consensus.decode_errors import UNDECODABLE
 from consensus.errors import ConsensusError
 from consensus.machines import api_keys, formats, ledger, promotions, rounds, runs, sessions, variables
+from consensus.machines.run_accounts import RunAccounts, budget_in
 from consensus.machines.values import MAX_NAME_LENGTH, Json, Refusal, RefusedByRule, refuse
 from consensus.nested_msgpack import MALFORMED, MAX_NESTING, decode, is_too_deep
 from consensus.raft import client_sessions as clients
@@ -192,6 +193,20 @@ def encode_advance(log_ms: int) -> bytes:
 def formats_wanted(entries: Iterable[bytes]) -> set[int]:
     """Return the state formats that the entries' commands need to take full effect. Plain writes add none."""
     wanted = set()
+    for command in _commands_in(entries):
+        wanted.add(formats.needed_by(command))
+        if isinstance(command, variables.FENCED):
+            wanted.add(formats.FENCING)
+    return wanted
+
+
+def gives_budget(entries: Iterable[bytes]) -> bool:
+    """Return whether one of the entries gives a budget to a detached run or a sweep."""
+    return any(budget_in(command) for command in _commands_in(entries) if isinstance(command, runs.COMMANDS))
+
+
+def _commands_in(entries: Iterable[bytes]) -> Iterator[Command]:
+    """Yield the entries' valid commands, except plain writes."""
     for data in map(clients.command_in, entries):
         if data is None or data.startswith(_PLAIN_PREFIXES):
             continue
@@ -199,10 +214,7 @@ def formats_wanted(entries: Iterable[bytes]) -> set[int]:
             command = decode_command(data)
         except MALFORMED:
             continue
-        wanted.add(formats.needed_by(command))
-        if isinstance(command, variables.FENCED):
-            wanted.add(formats.FENCING)
-    return wanted
+        yield command
 
 
 def nests_too_deep(entry: bytes) -> bool:
@@ -231,7 +243,8 @@ class Machine:
     signatures. Rounds are rejected without it, so either all replicas or none must have it.
 
     After `restore`, `jumped_from` is the previous index and `gone` lists the detectable variable removals, for
-    watchers. `fenced_index` is the last entry whose fence rejected its write, or 0; snapshots omit it.
+    watchers. `diverged_index` is the last entry that a release without format 7 applies differently, or 0: a write that
+    its fence rejected, or a change to a run's account. Snapshots omit it.
     """
 
     def __init__(self, *, limit_clients: int = 4096, limit_answers: int = 4096, verify: Verify | None = None) -> None:
@@ -241,13 +254,14 @@ class Machine:
         self.format = formats.FIRST
         self.is_watched = True
         self.jumped_from = 0
-        self.fenced_index = 0
+        self.diverged_index = 0
         self.gone: list[variables.Change] = []
         self.variables = variables.Variables()
         self.sessions = sessions.Sessions()
         self.rounds = rounds.Rounds(verify)
         self.ledger = ledger.Ledger()
         self.runs = runs.RunRecords()
+        self.run_accounts = RunAccounts(self.ledger, self.runs)
         self.api_keys = api_keys.ApiKeys()
         self.promotions = promotions.Promotions()
         self._clients = clients.ClientSessions(
@@ -342,7 +356,8 @@ class Machine:
         if written < _WITH_RANKINGS:
             return chunks
         later = (len(ranked), *ranked, *([dict(self.runs.payers)] if written >= _WITH_CHILDREN else ()))
-        return itertools.chain(chunks, (_part(_encoder.encode(one)) for one in later))
+        accounts = [_part(self.run_accounts.dump())] if written >= formats.RUN_ACCOUNTS else []
+        return itertools.chain(chunks, (_part(_encoder.encode(one)) for one in later), accounts)
 
     def restore(self, chunks: Iterable[bytes]) -> None:
         """Replace the state with a snapshot, split into chunks at any boundaries. Raises SnapshotRefused."""
@@ -378,6 +393,8 @@ class Machine:
                 restored_rounds += [_ranked_round_decoder.decode(next(parts, b"")) for _ in range(ranked)]
             if header.format_version >= _WITH_CHILDREN:
                 restored_runs.payers = msgspec.msgpack.decode(next(parts, b""), type=dict[str, tuple[str, ...]])
+            accounts = next(parts, b"") if header.format_version >= formats.RUN_ACCOUNTS else None
+            RunAccounts(restored_ledger, restored_runs).restore(accounts)
         except UNDECODABLE as error:
             raise SnapshotRefused(f"cannot decode the snapshot ({error})") from None
         if not all(0 < len(each.history) <= each.declaration.history for each in restored_variables):
@@ -399,6 +416,7 @@ class Machine:
         self.ledger.restore(restored_ledger.dump())
         self.runs.restore(restored_runs.dump())
         self.runs.payers = restored_runs.payers
+        self.run_accounts.restore(accounts)
         self.api_keys.restore(restored_keys.dump())
         self.promotions.restore(restored_promotions.dump())
 
@@ -412,13 +430,15 @@ class Machine:
     def _apply_other(self, index: int, data: bytes) -> Outcome:
         if data.startswith(_ADVANCE_PREFIX):
             return self._advance(index, data)
-        return self._rise(data) if data.startswith(formats.PREFIX) else self._clients.apply(index, data)
+        return self._rise(index, data) if data.startswith(formats.PREFIX) else self._clients.apply(index, data)
 
-    def _rise(self, data: bytes) -> Outcome:
+    def _rise(self, index: int, data: bytes) -> Outcome:
         try:
-            self.format = max(self.format, formats.decode_raise_format(data).format)
+            before, self.format = self.format, max(self.format, formats.decode_raise_format(data).format)
         except MALFORMED:
             return clients.Malformed()
+        if before < formats.RUN_ACCOUNTS <= self.format and self.run_accounts.adopt():
+            self.diverged_index = index
         return Advanced(self.log_ms)
 
     def _advance(self, index: int, data: bytes) -> Outcome:
@@ -463,9 +483,9 @@ class Machine:
                 self._changes.append(passed)
             return _encoder.encode(at)
         if isinstance(command, _OF_LEDGER):
-            return _encoder.encode(self.ledger.apply(self.log_ms, command))
+            return _encoder.encode(self._apply_to_ledger(index, command))
         if isinstance(command, runs.COMMANDS):
-            return _encoder.encode(self._apply_to_runs(command))
+            return _encoder.encode(self._apply_to_runs(index, command))
         if isinstance(command, api_keys.COMMANDS):
             return _encoder.encode(self.api_keys.apply(command))
         return _encoder.encode(self.promotions.apply(command))
@@ -473,19 +493,41 @@ class Machine:
     def _run_variable(self, index: int, version: int, command: variables.Command) -> Result:
         if type(command) is not variables.Compare and (refusal := self._without_session(command)) is not None:
             if isinstance(command, variables.FENCED):
-                self.fenced_index = index
+                self.diverged_index = index
             return refusal
         result, change = self.variables.apply(version, self.log_ms, command)
         if change is not None:
             self._changes.append(change)
         return result
 
-    def _apply_to_runs(self, command: runs.Command) -> runs.RunRecord | Refusal:
-        keeps_ended = self.format >= formats.SINCE[runs.AdoptRun]
-        record = self.runs.apply(command, keeps_ended=keeps_ended)
+    def _apply_to_ledger(self, index: int, command: ledger.Command) -> ledger.Result:
+        accounts = self.run_accounts
+        if (
+            self.format >= formats.RUN_ACCOUNTS
+            and isinstance(command, ledger.Limit)
+            and accounts.manages(command.account)
+        ):
+            self.diverged_index = index
+            return self.ledger.check(command) or accounts.limit(command)
+        return self.ledger.apply(self.log_ms, command)
+
+    def _apply_to_runs(self, index: int, command: runs.Command) -> runs.RunRecord | Refusal:
+        record = self._apply_to_run(index, command)
         if isinstance(record, runs.RunRecord):
-            children = [self.runs.apply(one, keeps_ended=keeps_ended) for one in self.runs.for_children(command)]
-            self._changes += [record, *(one for one in children if isinstance(one, runs.RunRecord))]
+            for one in self.runs.for_children(command):
+                self._apply_to_run(index, one)
+        return record
+
+    def _apply_to_run(self, index: int, command: runs.Command) -> runs.RunRecord | Refusal:
+        has_accounts = self.format >= formats.RUN_ACCOUNTS
+        if has_accounts and (refusal := self.run_accounts.check(command)) is not None:
+            self.diverged_index = index
+            return refusal
+        record = self.runs.apply(command, keeps_ended=self.format >= formats.SINCE[runs.AdoptRun])
+        if isinstance(record, runs.RunRecord):
+            self._changes.append(record)
+            if has_accounts and self.run_accounts.follow(command):
+                self.diverged_index = index
         return record
 
     def _run_all(self, index: int, data: bytes, count: int) -> bytes | list[bytes] | None:

@@ -22,7 +22,8 @@ To add a command type:
     3. Handle rejection by the rule "format": report the nodes to upgrade (`Member.format`) or work without it.
 
 Fenced writes (variables.py) are the exception. Every release can decode them, so they are never rejected as too early:
-below FENCING, every replica applies them without their fence.
+below FENCING, every replica applies them without their fence. Likewise, below RUN_ACCOUNTS a run command leaves the
+ledger alone. A follower of an earlier release applies both kinds in the old way, so it then gets a snapshot.
 """
 
 from __future__ import annotations
@@ -52,10 +53,14 @@ SINCE: dict[type, int] = {
     runs.CreateChildRun: 6,
     rounds.SubmitLarge: 6,
     Json: 6,  # as the initial value of a Register
+    runs.ChargeRun: 7,
 }
 
 #: The format from which a fenced write is rejected if its session has ended.
 FENCING = 7
+
+#: The format from which a run's commands open and close its accounts (run_accounts.py).
+RUN_ACCOUNTS = SINCE[runs.ChargeRun]
 
 #: The newest format that this release supports.
 NEWEST = max(FENCING, *SINCE.values())

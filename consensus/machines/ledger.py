@@ -243,10 +243,11 @@ _decode = msgspec.msgpack.Decoder(State).decode
 
 
 class Ledger:
-    """The accounts by name."""
+    """The open accounts by name. closed: those of ended runs, which only take leases back (run_accounts.py)."""
 
     def __init__(self) -> None:
         self._state = State()
+        self.closed: dict[str, Account] = {}
         self._rules: dict[str, Rules] = {}
         self._spellings: dict[str, tuple[str, ...]] = {}  # account names by their lower case; derived, like `_rules`
 
@@ -266,7 +267,7 @@ class Ledger:
 
     def period(self, account: str, number: int) -> int:
         """Return the `Want.period` id for a day or month number. A recreated account gets different ids."""
-        known = self._state.accounts.get(account)
+        known = self.find(account)
         return number if known is None else (known.number << _PERIOD_BITS) + number
 
     def newest(self, node: str) -> tuple[int, int]:
@@ -276,6 +277,35 @@ class Ledger:
     def get(self, account: str) -> Account | None:
         """Return an account, which the caller must not modify."""
         return self._state.accounts.get(account)
+
+    def find(self, account: str) -> Account | None:
+        """Like `get`, but also return a closed account."""
+        return self._state.accounts.get(account) or self.closed.get(account)
+
+    def budget(self, account: str) -> int:
+        """Return the money limit of an open or closed account, or 0 without one."""
+        return 0 if (known := self.find(account)) is None else known.rules.money
+
+    def rules_for(self, node: str, account: str) -> Rules | None:
+        """Like `rules`, but also for a closed account until the node has returned the unspent part of its lease."""
+        if (closed := self.closed.get(account)) is None:
+            return self._rules.get(account)
+        lease = closed.periods.get(self.period(account, 0), Period()).purses.get(node)
+        return closed.rules if lease is not None and lease.held > lease.spent else None
+
+    def close(self, account: str) -> None:
+        """Close an account if it is open."""
+        if account in self._state.accounts:
+            self.closed[account] = self._state.accounts.pop(account)
+            del self._rules[account]
+            self._index(account)
+
+    def reopen(self, account: str) -> None:
+        """Open an account if it is closed. It keeps its number, and so its spending."""
+        if account in self.closed:
+            known = self._state.accounts[account] = self.closed.pop(account)
+            self._rules[account] = known.rules
+            self._index(account)
 
     def can_grant(self, log_ms: int, account: str, kind: Kind, need: int) -> bool:
         """Return whether a Take would be granted this many requests or tokens. Changes nothing."""
@@ -299,11 +329,11 @@ class Ledger:
             self._check(command)
         except RefusedByRule as error:
             return error.refusal
-        return self._limit(command) if isinstance(command, Limit) else self._take(log_ms, command)
+        return self.set_limit(command) if isinstance(command, Limit) else self._take(log_ms, command)
 
     def dump(self) -> bytes:
-        """Serialize the ledger; empty if it was never used."""
-        return _encode(self._state) if self._state.accounts or self._state.nodes else b""
+        """Serialize the ledger without its closed accounts; empty if it was never used."""
+        return _encode(self._state) if self._state != State() else b""
 
     def restore(self, data: bytes) -> None:
         """Replace the ledger with the result of `dump`. Raises msgspec.DecodeError."""
@@ -333,7 +363,9 @@ class Ledger:
         if rules != NONE and account not in self._state.accounts and len(self) >= MAX_ACCOUNTS:
             raise refuse(shown, "limit", f"there are {MAX_ACCOUNTS} limits already; remove some first")
 
-    def _limit(self, command: Limit) -> Limited:
+    def set_limit(self, command: Limit) -> Limited:
+        """Apply a Limit without checking it. It opens a closed account."""
+        self.reopen(command.account)
         accounts = self._state.accounts
         account = accounts.get(command.account)
         if account is None:
@@ -368,7 +400,9 @@ class Ledger:
     def _grant(self, log_ms: int, take: Take, want: Want) -> Given:
         account = self._state.accounts.get(want.account)
         if account is None:
-            return Given(want.wants)  # the limit was just removed
+            if want.kind != "money" or (closed := self.closed.get(want.account)) is None:
+                return Given(want.wants)  # the limit was just removed
+            return _grant_budget(closed, None, log_ms, take, want)
         limit = getattr(self._rules[want.account], want.kind)
         if want.kind == "money":
             return _grant_budget(account, limit, log_ms, take, want)
@@ -437,8 +471,8 @@ def _grant_slots(account: Account, limit: int, log_ms: int, take: Take, want: Wa
     return Given(held, 0 if held >= want.need else 1)
 
 
-def _grant_budget(account: Account, budget: int, log_ms: int, take: Take, want: Want) -> Given:
-    """Resize a node's budget lease. Reported spending counts even if it exceeds the lease."""
+def _grant_budget(account: Account, budget: int | None, log_ms: int, take: Take, want: Want) -> Given:
+    """Resize a node's budget lease. Reported spending counts even if it exceeds the lease. budget: None if closed."""
     period = _period(account, want.period)
     lease = period.purses.get(take.node)
     if lease is None or lease.life != take.life:
@@ -452,6 +486,8 @@ def _grant_budget(account: Account, budget: int, log_ms: int, take: Take, want: 
     if want.wants <= lease.held:
         period.resize(lease, max(want.wants, lease.spent))
         return Given(lease.held)
+    if budget is None:
+        return Given(lease.held, 1, LARGEST)  # it may reopen before the node asks again
     if not budget:
         period.resize(lease, want.wants)
         return Given(lease.held)

@@ -13,7 +13,7 @@ A run that a job has submitted is its child. The job, and each job above it, pay
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Literal, TypeAlias
 
 import msgspec
@@ -119,13 +119,19 @@ class CreateRun(msgspec.Struct, array_like=True, frozen=True, tag="run.create"):
 
 
 class CreateSweepMember(CreateRun, array_like=True, frozen=True, tag="run.member"):
-    """Queue a member of a sweep. Earlier formats would count it against `MAX_UNFINISHED`."""
+    """Queue a member of a sweep. Earlier formats would count it against `MAX_UNFINISHED`.
+
+    sweep_budget: in dollars, for all members together. Formats without `ChargeRun` ignore it.
+    """
+
+    sweep_budget: float | None = None
 
 
 class CreateChildRun(CreateRun, array_like=True, frozen=True, tag="run.child"):
     """Queue a run, or a member of a sweep, that the job `parent` has submitted."""
 
     parent: str = ""
+    sweep_budget: float | None = None
 
 
 class ClaimRun(msgspec.Struct, array_like=True, frozen=True, tag="run.claim"):
@@ -176,10 +182,25 @@ class AdoptRun(msgspec.Struct, array_like=True, frozen=True, tag="run.adopt"):
     score: float | None = None
 
 
+class ChargeRun(msgspec.Struct, array_like=True, frozen=True, tag="run.charge"):
+    """Report the nanodollars that a run spent before it had an account (run_accounts.py). The first report counts."""
+
+    run_id: str
+    spent: int
+
+
 Command: TypeAlias = (
-    CreateRun | CreateSweepMember | CreateChildRun | ClaimRun | SetCopies | ReportRun | ControlRun | AdoptRun
+    CreateRun
+    | CreateSweepMember
+    | CreateChildRun
+    | ClaimRun
+    | SetCopies
+    | ReportRun
+    | ControlRun
+    | AdoptRun
+    | ChargeRun
 )
-COMMANDS = (CreateRun, ClaimRun, SetCopies, ReportRun, ControlRun, AdoptRun)
+COMMANDS = (CreateRun, ClaimRun, SetCopies, ReportRun, ControlRun, AdoptRun, ChargeRun)
 
 
 class RunRecords:
@@ -224,6 +245,22 @@ class RunRecords:
         """Return the other runs whose budgets apply to a run: its sweep, then each job above it and its sweep."""
         return [one for run in (run_id, *self.payers.get(run_id, ())) for one in (run, sweep_of(run)) if one][1:]
 
+    def has_unfinished(self, name: str) -> bool:
+        """Return whether an unfinished run is charged to a run or sweep: itself, a member or a child."""
+        return name in self._unfinished or any(self._charged_to(name, self._unfinished))
+
+    def is_deleted(self, name: str) -> bool:
+        """Return whether a run or sweep has been deleted, together with each run that is charged to it."""
+        if (record := self.get(name)) is not None and record.status != "deleted":
+            return False
+        return {self._by_id[one].status for one in self._charged_to(name, self._by_id)} == {"deleted"}
+
+    def _charged_to(self, name: str, run_ids: Iterable[str]) -> Iterator[str]:
+        prefix, payers = f"{name}.", self.payers
+        for one in run_ids:
+            if one == name or one.startswith(prefix) or (one in payers and name in self.charged_with(one)):
+                yield one
+
     def for_children(self, command: Command) -> list[ControlRun]:
         """Return the commands that follow from one that was just applied.
 
@@ -256,7 +293,7 @@ class RunRecords:
             records, created_ms = list(self), result.spec.created_ms
             records.insert(next((at for at, one in enumerate(records) if one.spec.created_ms > created_ms), 0), result)
             self._by_id = {one.run_id: one for one in records}
-        elif keeps_ended and result.status == "deleted":
+        elif keeps_ended and isinstance(command, ControlRun) and result.status == "deleted":
             del self._by_id[result.run_id]
             if len(deleted := [one.run_id for one in self if one.status == "deleted"]) >= MAX_DELETED:
                 del self._by_id[deleted[0]]
@@ -286,7 +323,10 @@ class RunRecords:
     def _next(self, command: Command) -> RunRecord | str:
         """Return the record after the command, or the reason for rejecting it."""
         record = self.get(command.run_id)
-        if len(msgspec.msgpack.encode(command)) > MAX_COMMAND_BYTES:
+        size = len(msgspec.msgpack.encode(command))
+        if isinstance(command, CreateSweepMember | CreateChildRun):  # as the replicas of earlier releases measure it
+            size -= len(msgspec.msgpack.encode(command.sweep_budget))
+        if size > MAX_COMMAND_BYTES:
             return f"its description exceeds {MAX_COMMAND_BYTES} bytes; use shorter names"
         if isinstance(command, CreateRun | SetCopies) and not command.copies:
             return "a run needs at least one copy"
@@ -304,6 +344,8 @@ class RunRecords:
             return replace(adopted, status=command.status, epoch=command.epoch, done=command.done, score=command.score)
         if record is None:
             return "there is no such run"
+        if isinstance(command, ChargeRun):
+            return "this run was deleted" if self.is_deleted(record.run_id) else record
         if not isinstance(command, ControlRun):
             return _apply_fenced(record, command)
         allowed, status = _TRANSITIONS[command.action]

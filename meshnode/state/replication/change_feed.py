@@ -181,14 +181,20 @@ class ChangeFeed:
         sent_replicas: Replicas | None = None
         clock, sent_at = asyncio.get_running_loop().time, -math.inf
         beat_at = clock() + BEAT_S
-        ignores_fences = reads is not None and reads < formats.FENCING
+        machine, is_older = self._machine, reads is not None and reads < formats.FENCING
+        corrected_index, sent_ms = 0, machine.log_ms
         try:
             while True:
                 leader, now = self._leader(), clock()
                 index = max(index, min(progress.index, self.applied_index))
-                if index < self._complete_after or (ignores_fences and index < self._machine.fenced_index):
-                    index, sent_leader = self.applied_index, leader
-                    for part in _parts(self._machine.snapshot(reads=reads), index, leader):
+                has_diverged = is_older and corrected_index < machine.diverged_index
+                if index < self._complete_after or (has_diverged and index < self.applied_index):
+                    # A follower applies its own writes, and then ignores a snapshot that is not ahead of them. It
+                    # cannot have passed an Advance that it has not been sent.
+                    if machine.log_ms > sent_ms:
+                        corrected_index = self.applied_index
+                    index, sent_leader, sent_ms = self.applied_index, leader, machine.log_ms
+                    for part in _parts(machine.snapshot(reads=reads), index, leader):
                         yield part
                 elif self.replicas() is not sent_replicas:
                     sent_replicas = self.replicas()
@@ -199,7 +205,7 @@ class ChangeFeed:
                     if left_s > _TIMER_S and not is_urgent:
                         await self._sleep(progress, left_s)
                         continue
-                    sent_at, beat_at, sent_leader = now, now + BEAT_S, leader
+                    sent_at, beat_at, sent_leader, sent_ms = now, now + BEAT_S, leader, machine.log_ms
                     stretches, index = self._after(index)
                     yield self._part(index, leader, stretches)
                 elif beat_at - now > _TIMER_S:

@@ -19,7 +19,7 @@ import structlog
 
 from consensus.errors import ConsensusError, EntryTooDeep, EntryTooLarge, NotLeader, ProtocolViolation, Refused
 from consensus.machines import formats, runs
-from consensus.machines.composite import Change, Machine, encode_advance, formats_wanted, nests_too_deep
+from consensus.machines.composite import Change, Machine, encode_advance, formats_wanted, gives_budget, nests_too_deep
 from consensus.nested_msgpack import MAX_NESTING
 from consensus.raft.configuration import Configuration
 from consensus.raft.effects import (
@@ -99,6 +99,7 @@ class Replica:
         self.is_aside = False  # suspends the core's clock, so that it starts no elections
         self.leader_changes = 0
         self.supported_format: Callable[[], int] = lambda: formats.FIRST  # newest format all replicas support
+        self.common_format: Callable[[], int] = lambda: formats.FIRST  # and all other members too
         self.proposed_format = formats.FIRST  # by this node as leader; the machine may not have applied it yet
         self._led_by: str | None = None
         self._lost_logs: dict[str, float] = {}  # node id -> Unix time of detection
@@ -237,6 +238,9 @@ class Replica:
         wanted = formats_wanted(entries)
         if formats.SINCE[runs.CreateRun] in wanted and len(self.machine.runs) >= runs.MAX_RECORDS * 0.9:
             wanted.add(formats.SINCE[runs.AdoptRun])  # before any record is dropped
+        # Budgets also work in earlier formats, in which a member of an earlier release needs no extra snapshots.
+        if wanted and gives_budget(entries) and self.common_format() >= formats.RUN_ACCOUNTS:
+            wanted.add(formats.RUN_ACCOUNTS)
         for needed in wanted:
             if self.machine.format < needed <= self.supported_format():
                 self.proposed_format = max(self.proposed_format, needed)

@@ -87,7 +87,7 @@ def test_a_job_controls_all_runs_below_it_also_once_it_is_done() -> None:
     assert isinstance(machine.runs.apply(ControlRun("top", "delete")), Refusal)
     assert isinstance(machine.runs.apply(runs.CreateChildRun("late", SPEC, (A,), None, "top")), Refusal)
     for action, status in (("pause", "paused"), ("resume", "queued"), ("cancel", "cancelled")):
-        machine._apply_to_runs(ControlRun("top", action))
+        machine._apply_to_runs(1, ControlRun("top", action))
         assert [one.status for one in machine.runs] == ["done", status, status]
     assert machine.runs.apply(ControlRun("top", "delete")).status == "deleted"
 

@@ -164,7 +164,7 @@ def test_a_write_through_an_ended_session_is_refused(write, end: str) -> None:
     before = replica.machine.variables.dump()
     assert replica.run(fenced(write, "s")).rule == "session"
     assert replica.machine.variables.dump() == before
-    assert replica.machine.fenced_index == replica.index
+    assert replica.machine.diverged_index == replica.index
 
 
 @pytest.mark.parametrize("write", WRITES)
