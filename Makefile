@@ -111,6 +111,7 @@ SEEDED += tests/simulation/bft/test_simulation.py
 SEEDED += tests/simulation/bft/test_selection.py
 SEEDED += tests/simulation/ledger/test_limits.py
 SEEDED += tests/simulation/ledger/test_liveness.py
+SEEDED += tests/simulation/ledger/test_run_accounts.py
 SEEDED += tests/meshnode/workers/ecosystems/test_supervisor.py
 SEEDED += tests/simulation/detached/test_ownership.py
 SEEDED += tests/simulation/routing/test_workloads.py

@@ -6,6 +6,8 @@
     local_store   this node's run store           inputs        the stored form of options and examples
     redundancy    repair, deletion and leaving    transfer      sends only missing chunks
     run_kind      describes a kind of run         program_kinds evaluation, optimization, selection
+    run_traits    a kind's effect on ownership    budget        spending from before an account
+    earlier_formats  opens and removes accounts below state format 7
 
 The replicated record and its safety rules are in `consensus.machines.runs`.
 """

@@ -30,6 +30,7 @@ from meshnode.detached.placement import Placement
 from meshnode.detached.program_kinds import program_kinds
 from meshnode.detached.redundancy import Redundancy
 from meshnode.detached.run_kind import RunKind
+from meshnode.detached.run_traits import RunTraits
 from meshnode.detached.shipment import Shipment, Uploads
 from meshnode.detached.status import POLL_S, catch_up, node_name, outage_error, poll_owner, status_of
 from meshnode.detached.status import RunStatus as RunStatus
@@ -79,14 +80,18 @@ class DetachedRuns:
         self._kinds: dict[str, RunKind] = {}
         for kind in program_kinds(mesh, engine):
             self.register(kind)
-        self.ownership = RunOwnership(mesh, self.store, self.placement, self._execute)
+        self.ownership = RunOwnership(mesh, self.store, self.placement, self._execute, self.kind_of)
         self.redundancy = Redundancy(mesh, self.store, self.placement, self.ownership, lambda: engine.mesh_id)
-        self.follow_up = RunFollowUp(mesh, self.store, self.ownership, self.kinds)
+        self.follow_up = RunFollowUp(mesh, self.store, self.ownership)
 
     @property
     def kinds(self) -> Mapping[str, RunKind]:
         """The registered kinds of run, by name. A sweep is not one, but a group of jobs."""
         return MappingProxyType(self._kinds)
+
+    def kind_of(self, record: RunRecord) -> RunTraits:
+        """Return the kind of a run, or the default traits if this node does not know it."""
+        return self._kinds.get(record.spec.kind) or RunTraits()
 
     def register(
         self, kind: RunKind | str, executor: Execute | None = None, handle: type[RunHandle] | None = None
@@ -237,7 +242,8 @@ class RunHandle:
 
     def updates(self) -> AsyncGenerator[RunStatus, None]:
         """Yield the run's status, and then each change as it happens, until closed. A slow reader skips some."""
-        return StatusFollower(self._mesh, self._record, partial(self._status, is_detailed=True), self._unit).statuses()
+        fetch = partial(self._status, is_detailed=True)
+        return StatusFollower(self._mesh, self._record, fetch, self._kind or RunTraits()).statuses()
 
     async def wait(
         self, timeout_s: float | None = None, *, keep_results: bool = True
@@ -318,10 +324,6 @@ class RunHandle:
         """Delete all copies of a run that is not active. Nodes that are down delete theirs when they return."""
         await self._control("delete")
 
-    @property
-    def _unit(self) -> str:
-        return self._kind.unit if self._kind else ""
-
     async def _add_prices(self, prices: Mapping[str, tuple[float, float]]) -> None:
         raise InvalidInput(f"only a job takes prices; {set_price(min(prices))}")
 
@@ -373,7 +375,7 @@ class RunHandle:
         is_reported = isinstance(polled, LiveProgress) and polled.details is not None
         if is_detailed and not is_reported and record.status != "deleted":
             stored = (await self._stored_status()).progress
-        return status_of(self._mesh, record, polled, stored, spent, self._unit)
+        return status_of(self._mesh, record, polled, stored, spent, self._kind or RunTraits())
 
     async def _control(self, action: Action, budget: float | None = None) -> None:
         await self._mesh.state.propose(ControlRun(self.id, action, budget))

@@ -1,35 +1,33 @@
-"""Applies a detached run's budget to its whole life.
-
-The run's account in the ledger outlives an owner, so spending carries over pauses and takeovers. But there is no
-account before a run gets a budget, nor after it is done. What a new account has not seen is stored with the run.
-"""
+"""Applies a detached run's budget to its whole life, including what it spent before it had an account."""
 
 from __future__ import annotations
 
-from msgspec.structs import replace
-
-from consensus.machines.runs import RunRecord
+from consensus.machines.ledger import NANO
+from consensus.machines.run_accounts import EXHAUSTED
+from consensus.machines.runs import ChargeRun, RunRecord
 from meshnode.detached.copy_writer import CopyWriter
+from meshnode.detached.earlier_formats import EARLIER_USD, is_earlier_format, open_accounts
 from meshnode.mesh import Mesh
-from meshnode.models.limits.run_budget import account_of_run, charged_usd, commit_budget
-from meshnode.storage.copies import Delta
-
-EARLIER_USD = "spent_earlier_usd"  # the run setting
+from meshnode.models.limits.run_budget import account_of_run, charged_usd
 
 
 async def apply_budget(mesh: Mesh, record: RunRecord, writer: CopyWriter) -> None:
-    """Limit the account of a claimed run to what its budget allows, and those of the done jobs that pay for it."""
+    """Report the earlier spending of a claimed run and of the jobs above it, where their accounts still lack it."""
     machine = mesh.state.machine
-    for job in filter(None, map(machine.runs.get, machine.runs.payers.get(record.run_id, ()))):
-        if job.budget is not None and machine.ledger.rules(account_of_run(job.run_id)) is None:
-            await commit_budget(mesh, job.run_id, job.budget, await charged_usd(mesh, job.run_id))
-    if record.budget is None:
+    if record.budget is None and record.run_id not in machine.runs.payers:
         return
-    run = await writer.store.call(lambda store: store.load_run(record.run_id))
-    earlier_usd = run.settings.get(EARLIER_USD, 0.0)
     await mesh.state.barrier("linearizable")
-    is_new_account = machine.ledger.rules(account_of_run(record.run_id)) is None
-    if is_new_account and record.epoch > 1 and (charged := await charged_usd(mesh, record.run_id)) > earlier_usd:
-        earlier_usd = charged
-        await writer.write(Delta(replace(run, settings={**run.settings, EARLIER_USD: charged})))
-    await commit_budget(mesh, record.run_id, record.budget, earlier_usd)
+    if is_earlier_format(mesh):
+        await open_accounts(mesh, record, writer)
+        return
+    for run in (record, *filter(None, map(machine.runs.get, machine.runs.payers.get(record.run_id, ())))):
+        if run.budget is None or run.run_id in machine.run_accounts.earlier:
+            continue
+        if machine.ledger.budget(account_of_run(run.run_id)) <= EXHAUSTED:  # it has spent nothing from an account
+            earlier_usd = await charged_usd(mesh, run.run_id)
+        elif run is record:  # its account is from an earlier format or release
+            stored = await writer.store.call(lambda store: store.load_run(record.run_id))
+            earlier_usd = stored.settings.get(EARLIER_USD, 0.0)
+        else:
+            continue
+        await mesh.state.propose(ChargeRun(run.run_id, round(earlier_usd * NANO)))

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import hashlib
 import os
-from collections.abc import AsyncGenerator, Sequence
+from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import aclosing, suppress
 from typing import NamedTuple
 
@@ -17,8 +17,8 @@ import structlog
 
 from consensus.machines.runs import UNFINISHED, Action, ControlRun, RunRecord, sweep_of
 from meshnode.detached.messages import ExchangeDecision, PauseAtBudget
+from meshnode.detached.run_traits import RunTraits
 from meshnode.errors import InvalidInput, MeshError
-from meshnode.evaluation.request_rows import KIND as JOB
 from meshnode.mesh import Mesh
 from meshnode.models.limits.run_budget import NESTED_LEVEL, account_of_run
 
@@ -135,9 +135,10 @@ async def find_parent(mesh: Mesh, job: str) -> Parent | None:
     return None
 
 
-async def pause_job(mesh: Mesh, run_id: str, reason: str) -> None:
+async def pause_job(mesh: Mesh, kind_of: Callable[[RunRecord], RunTraits], run_id: str, reason: str) -> None:
     """Pause a running job, because a budget has rejected a request that does not pass its gateway."""
-    if (record := mesh.state.machine.runs.get(run_id)) and (record.spec.kind, record.status) == (JOB, "running"):
+    record = mesh.state.machine.runs.get(run_id)
+    if record is not None and record.status == "running" and kind_of(record).pauses_on_request:
         with suppress(MeshError):  # its attempt has ended, or its host has an earlier release
             await mesh.request(record.owner, PauseAtBudget(run_id, reason))
 

@@ -23,9 +23,9 @@ from consensus.machines.runs import ClaimRun, Command, Copy, RunRecord, SetCopie
 from meshnode.detached.local_store import LocalStore
 from meshnode.detached.messages import LiveProgress, WriteCopy
 from meshnode.detached.placement import Placement
+from meshnode.detached.run_traits import RunTraits
 from meshnode.detached.transfer import write_copy
 from meshnode.errors import InvalidInput, MeshError, NoLeader, OutcomeUnknown, StorageError
-from meshnode.evaluation.request_rows import KIND as JOB
 from meshnode.mesh import Mesh
 from meshnode.storage.copies import Delta, Section, fence_of
 
@@ -51,11 +51,14 @@ class _Mirror:
 class CopyWriter:
     """Writes one run during one epoch. After the first failure, every write raises StorageError."""
 
-    def __init__(self, mesh: Mesh, store: LocalStore, placement: Placement, claimed: RunRecord) -> None:
+    def __init__(
+        self, mesh: Mesh, store: LocalStore, placement: Placement, claimed: RunRecord, kind: RunTraits
+    ) -> None:
         self.store = store
         self.is_handed_over = False
         self.is_lost = False  # the record has a later epoch
-        self.waits_for_leader = self._is_job = claimed.spec.kind == JOB
+        self.kind = kind
+        self.waits_for_leader = kind.waits_for_leader
         self.waiting: MeshError | None = None  # why writes are held
         self._clock = asyncio.get_running_loop().time
         self._lease_begins_at = self._lease_ends_at = self._write_began_at = -math.inf
@@ -94,7 +97,7 @@ class CopyWriter:
         async with self._writing:
             self._write_began_at = self._clock()
             self._has_written.set()
-            if self._is_job and delta.rows and delta.run is None:
+            if self.kind.rows_outlive_epochs and delta.rows and delta.run is None:
                 # The script waits for these responses, and they are valid whoever owns the job.
                 self.check()
                 own = asyncio.create_task(self.store.write(self._run_id, fence_of(self._epoch), delta))

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Mapping
 
 import structlog
 
@@ -16,7 +15,6 @@ from consensus.machines.runs import ACTIVE, ControlRun, RunRecord
 from meshnode.detached.local_store import LocalStore
 from meshnode.detached.notifications import WEBHOOK_PART, deliver, message_of
 from meshnode.detached.ownership import RunOwnership
-from meshnode.detached.run_kind import RunKind
 from meshnode.detached.status import poll_owner, status_of
 from meshnode.detached.stored_status import StoredStatus, load_status, part_in
 from meshnode.errors import MeshError
@@ -34,11 +32,10 @@ LONG_WAIT_S = 600.0
 class RunFollowUp:
     """Follows up on the runs that this node holds a copy of."""
 
-    def __init__(self, mesh: Mesh, store: LocalStore, ownership: RunOwnership, kinds: Mapping[str, RunKind]) -> None:
+    def __init__(self, mesh: Mesh, store: LocalStore, ownership: RunOwnership) -> None:
         self._mesh = mesh
         self._store = store
         self._ownership = ownership
-        self._kinds = kinds
         self._settled: dict[str, RunRecord] = {}  # nothing is left to do until they change
         self._pending: dict[str, RunRecord] = {}  # to check while the records and the members stay as in `_seen`
         self._seen: object = None
@@ -111,8 +108,8 @@ class RunFollowUp:
     def _notify(self, record: RunRecord, stored: StoredStatus, url: str, event: str) -> None:
         async def post() -> None:
             polled, spent = await asyncio.gather(poll_owner(self._mesh, record), spent_on(self._mesh, record.run_id))
-            unit = kind.unit if (kind := self._kinds.get(record.spec.kind)) else ""
-            await deliver(url, message_of(status_of(self._mesh, record, polled, stored.progress, spent, unit)))
+            kind = self._ownership.kind_of(record)
+            await deliver(url, message_of(status_of(self._mesh, record, polled, stored.progress, spent, kind)))
             self._ownership.notified[record.run_id] = event
 
         if self._deliveries.get(record.run_id, ("",))[0] != event:

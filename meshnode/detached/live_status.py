@@ -10,6 +10,7 @@ from consensus.machines.composite import Change
 from consensus.machines.runs import ACTIVE, UNFINISHED, RunRecord
 from meshnode.core.live.service import Topic
 from meshnode.detached.messages import LiveProgress
+from meshnode.detached.run_traits import RunTraits
 from meshnode.detached.status import RunStatus, status_of
 from meshnode.evaluation.results import Spent
 from meshnode.evaluation.spending import spent_on
@@ -48,12 +49,12 @@ class StatusFollower:
         mesh: Mesh,
         record: Callable[[], RunRecord],
         fetch: Callable[[RunRecord, Spent | None], Awaitable[RunStatus]],
-        unit: str = "",
+        kind: RunTraits,
     ) -> None:
         self._mesh = mesh
         self._record = record
         self._fetch = fetch
-        self._unit = unit
+        self._kind = kind
         self._wake = asyncio.Event()
         self._live: LiveProgress | None = None
         self._spent: Spent | None = None
@@ -89,7 +90,7 @@ class StatusFollower:
         live = self._live if is_watched and record.status in (*UNFINISHED, "cancelled") else None
         done = last.done if last is not None and last.epoch == record.epoch else 0  # a fetch may overtake an update
         if live is not None and live.details is not None and live.done >= done:
-            return status_of(self._mesh, record, live, None, self._spent, self._unit), None
+            return status_of(self._mesh, record, live, None, self._spent, self._kind), None
         status = await self._fetch(record, self._spent)
         return status, FETCH_S if record.status in ACTIVE or status.is_stopping else None
 

@@ -32,6 +32,7 @@ from meshnode.detached.messages import (
 )
 from meshnode.detached.placement import Placement
 from meshnode.detached.restored_jobs import collect_later_responses
+from meshnode.detached.run_traits import RunTraits
 from meshnode.detached.status import POLL_S
 from meshnode.detached.stored_status import STATUS_PART, StatusWriter
 from meshnode.detached.transfer import serve_writes
@@ -44,7 +45,6 @@ from meshnode.errors import (
     TooLarge,
     WorkerCrashed,
 )
-from meshnode.evaluation.request_rows import KIND as JOB
 from meshnode.evaluation.wind_down import WindDown
 from meshnode.mesh import Caller, Mesh
 from meshnode.models.limits.budget_refusals import BudgetRefusal, take_refusals
@@ -103,10 +103,19 @@ class _Owned:
 class RunOwnership:
     """Manages the detached runs that this node owns or holds a copy of.
 
+    kind_of: returns a record's kind.
     notified: by run, the event that this node has posted to its webhook. It is stored while this node owns the run.
     """
 
-    def __init__(self, mesh: Mesh, store: LocalStore, placement: Placement, execute: Execute) -> None:
+    def __init__(
+        self,
+        mesh: Mesh,
+        store: LocalStore,
+        placement: Placement,
+        execute: Execute,
+        kind_of: Callable[[RunRecord], RunTraits],
+    ) -> None:
+        self.kind_of = kind_of
         self._mesh = mesh
         self._store = store
         self._placement = placement
@@ -250,7 +259,7 @@ class RunOwnership:
                         self._queued[record.run_id] = record, clock() + QUEUED_S
                         return
             is_rejoining = clock() - self._opened_at < REJOIN_S and self._state_of(record.owner) == "unknown"
-            if is_rejoining and record.spec.kind == JOB:
+            if is_rejoining and self.kind_of(record).waits_for_rejoining_owner:
                 last_contact_at = clock()
             if clock() - last_contact_at > TAKEOVER_S:
                 break
@@ -283,7 +292,8 @@ class RunOwnership:
         own = Copy((await self._store.identify()).id, self._mesh.me.node_id)
         record = await self._mesh.state.propose(ClaimRun(seen.run_id, seen.epoch, own))
         assert isinstance(record, RunRecord)
-        writer = CopyWriter(self._mesh, self._store, self._placement.of(record), record)
+        kind = self.kind_of(record)
+        writer = CopyWriter(self._mesh, self._store, self._placement.of(kind), record, kind)
         progress, is_running = LiveProgress(record.done, record.score), record.status == "running"
         owned = self._owned[record.run_id] = _Owned(record.epoch, writer, progress, WindDown(record.run_id), is_running)
         if self._is_closed:  # a drain began during the claim
@@ -342,7 +352,8 @@ class RunOwnership:
             owned.refusals = await self._shared_budgets_used_up(record)
             for account in {one.account for one in owned.refusals}:
                 for job in jobs_stopped_by(self._mesh, record.run_id, account):
-                    await pause_job(self._mesh, job, str(error))  # before its script learns of this pause, and fails
+                    # Before its script learns of this pause, and fails.
+                    await pause_job(self._mesh, self.kind_of, job, str(error))
             return "paused", f"{error}{RESUMES if owned.refusals else ''}"
         except asyncio.CancelledError:
             writer.close()

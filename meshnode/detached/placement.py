@@ -8,10 +8,10 @@ import math
 from collections.abc import Callable, Collection, Mapping
 
 from consensus.machines.formats import SINCE
-from consensus.machines.runs import Copy, CreateRun, RunRecord
+from consensus.machines.runs import Copy, CreateRun
 from meshnode.detached.messages import IdentifyStore
+from meshnode.detached.run_traits import RunTraits
 from meshnode.errors import MeshError
-from meshnode.evaluation.request_rows import KIND as JOB
 from meshnode.mesh import Member, Mesh
 from meshnode.state.replication.steadiness import NEVER, STEADY, rank
 from meshnode.storage.copies import StoreInfo
@@ -50,9 +50,9 @@ class Placement:
         narrowed._preferred = {one.node for one in copies}
         return narrowed
 
-    def of(self, record: RunRecord) -> Placement:
+    def of(self, kind: RunTraits) -> Placement:
         """Return the placement for further copies of a run."""
-        return self.for_code({}) if record.spec.kind == JOB else self
+        return self.for_code({}) if kind.needs_code_host else self
 
     def candidates(self, beside: Collection[Copy] = ()) -> list[Member]:
         """Return the nodes that can hold a copy, best first.

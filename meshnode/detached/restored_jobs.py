@@ -12,7 +12,6 @@ from meshnode.core.fan_out import alive_peers, request_all
 from meshnode.detached.copy_writer import CopyWriter
 from meshnode.detached.messages import ReadCopy
 from meshnode.errors import MeshError, MeshTimeout, Unreachable
-from meshnode.evaluation.request_rows import KIND as JOB
 from meshnode.mesh import Mesh
 from meshnode.storage.copies import RUN_EPOCH_GAP, Delta
 
@@ -23,7 +22,7 @@ READ_S = 10.0
 
 async def collect_later_responses(mesh: Mesh, record: RunRecord, writer: CopyWriter) -> None:
     """Add the rows that other nodes have of a claimed job, if a restore may have left it behind them."""
-    can_continue = record.spec.kind == JOB and record.status not in ("done", "cancelled")
+    can_continue = writer.kind.rows_outlive_epochs and record.status not in ("done", "cancelled")
     if not (can_continue and record.epoch >= RUN_EPOCH_GAP and len(record.copies) == 1):
         return
     peers = (one for one in alive_peers(mesh) if one != mesh.me.node_id)

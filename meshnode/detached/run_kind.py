@@ -8,6 +8,7 @@ from typing import Any
 
 from meshnode.detached.ownership import Execute
 from meshnode.detached.placement import Placement
+from meshnode.detached.run_traits import RunTraits
 from meshnode.evaluation.dataset import Examples
 from meshnode.evaluation.options import DetachedOptions
 from meshnode.evaluation.request import PreparedRun
@@ -46,13 +47,13 @@ class PreparedSubmission:
 
 
 @dataclass(frozen=True, kw_only=True)
-class RunKind:
+class RunKind(RunTraits):
     """A kind of detached run. name: as it is stored in the run's record.
 
     options: the TypedDict of its options. budget_means: the option for which `budget` is an alias.
     prepare: checks a submission. None for a kind that has its own way to submit, as jobs do.
     execute: runs or resumes it, and stores its result as JSON in the part `inputs.RESULT`. result: that result's type.
-    unit: of its progress. has_trials: its rows belong to trials. retries_rows: it can run its failed rows again.
+    has_trials: its rows belong to trials. retries_rows: it can run its failed rows again.
     handle: the class of its handles, if it has its own subclass of `RunHandle`.
     """
 
@@ -62,7 +63,6 @@ class RunKind:
     budget_means: str = "budget_usd"
     prepare: Callable[[Submission], Awaitable[PreparedSubmission]] | None = None
     result: type = dict
-    unit: str = ""
     has_trials: bool = False
     retries_rows: bool = False
     handle: type | None = None

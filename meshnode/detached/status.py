@@ -8,8 +8,8 @@ import msgspec
 
 from consensus.machines.runs import ACTIVE, UNFINISHED, RunRecord, Status, sweep_of
 from meshnode.detached.messages import LiveProgress, PollOwner
+from meshnode.detached.run_traits import RunTraits
 from meshnode.errors import MeshError, NoLeader
-from meshnode.evaluation.request_rows import KIND as JOB
 from meshnode.evaluation.results import Spent
 from meshnode.mesh import Mesh
 from meshnode.models.limits.spend_replication import unreachable_sources
@@ -102,7 +102,7 @@ def status_of(
     polled: LiveProgress | MeshError | None,
     stored: LiveProgress | None,
     spent: Spent | None,
-    unit: str = "",
+    kind: RunTraits,
 ) -> RunStatus:
     """Combine the sources of a status. polled: the result of `poll_owner`."""
     spec, live = record.spec, polled if isinstance(polled, LiveProgress) else None
@@ -112,7 +112,7 @@ def status_of(
     elif stored is not None and stored.done >= record.done and (record.done or not record.retry_failed):
         known = stored
     details, is_active = known.details or {}, record.status in ACTIVE
-    lacks_slot = live is not None and (live.is_queued or (spec.kind == JOB and live.details is None))
+    lacks_slot = live is not None and (live.is_queued or (kind.waits_for_slot and live.details is None))
     return RunStatus(
         run=record.run_id,
         name=spec.name,
@@ -120,7 +120,7 @@ def status_of(
         program=spec.program,
         metric=spec.metric,
         status="queued" if record.status == "running" and lacks_slot else record.status,
-        reason=_reason(mesh, record, polled),
+        reason=_reason(mesh, record, polled, kind),
         owner=node_name(mesh, record.owner),
         epoch=record.epoch,
         copies=[node_name(mesh, copy.node) for copy in record.copies],
@@ -138,7 +138,7 @@ def status_of(
         failures=details.get("failures", {}),
         waiting_since=(live or known).waiting_since if is_active else None,
         is_stopping=live is not None and live.is_stopping,
-        unit=unit,
+        unit=kind.unit,
     )
 
 
@@ -147,14 +147,14 @@ def node_name(mesh: Mesh, node: str) -> str:
     return next((one.name for one in mesh.members() if one.node_id == node), node[:8])
 
 
-def _reason(mesh: Mesh, record: RunRecord, polled: LiveProgress | MeshError | None) -> str:
+def _reason(mesh: Mesh, record: RunRecord, polled: LiveProgress | MeshError | None, kind: RunTraits) -> str:
     if isinstance(polled, LiveProgress) and polled.is_stopping:
         return "waiting for the work in flight to finish"
     if record.status not in ACTIVE:
         return record.reason
     outage = mesh.state.freshness.outage
     if isinstance(polled, LiveProgress):
-        if outage is not None and record.spec.kind == JOB:
+        if outage is not None and kind.waits_for_leader:
             return f"{outage}; it runs on, but its model requests, log and files may be held"
         return record.reason if polled.details is None else polled.details.get("waiting") or ""
     copies = ", ".join(node_name(mesh, copy.node) for copy in record.copies)

@@ -114,6 +114,7 @@ class Submitter:
         placement: Placement | None = None,
         reused: RowSource | None = None,
         parent: Parent | None = None,
+        sweep_budget_usd: float | None = None,
     ) -> None:
         """Choose a run's copies, upload its data to them and commit its record. A failure removes the uploads.
 
@@ -143,9 +144,11 @@ class Submitter:
                     await reuse_rows(run, reused, destinations)
                 spec = spec if total is None else replace(spec, total=total())
                 is_proposed = True
-                create = CreateSweepMember if sweep_of(run.run_id) else CreateRun
                 given = run.run_id, spec, tuple(copies), budget_usd
-                await self._mesh.state.propose(CreateChildRun(*given, parent.job) if parent else create(*given))
+                create = CreateSweepMember(*given, sweep_budget_usd) if sweep_of(run.run_id) else CreateRun(*given)
+                await self._mesh.state.propose(
+                    CreateChildRun(*given, parent.job, sweep_budget_usd) if parent else create
+                )
         except BaseException as error:
             if is_proposed and isinstance(error, OutcomeUnknown):
                 raise OutcomeUnknown(f"{error}; check with `meshnode runs status {run.run_id}`") from None

@@ -26,9 +26,11 @@ from meshnode.detached.api import DetachedRuns, RunHandle
 from meshnode.detached.children import Parent
 from meshnode.detached.chunks import chunk_parts, read_in_thread
 from meshnode.detached.copy_writer import CopyWriter
+from meshnode.detached.earlier_formats import open_sweep_account, remove_ended_sweep_accounts
 from meshnode.detached.local_store import LocalStore
 from meshnode.detached.messages import LiveProgress
 from meshnode.detached.notifications import webhook_part
+from meshnode.detached.ownership import Execute
 from meshnode.detached.placement import Placement, can_run_code
 from meshnode.detached.reused_rows import Destination, RowSource, reuse_rows
 from meshnode.detached.run_kind import RunKind
@@ -51,12 +53,12 @@ from meshnode.jobs.replay.notes import choice_pages
 from meshnode.jobs.replay.shared_attempt import decision_parts
 from meshnode.jobs.request import JobOptions, JobRequest, Package, package
 from meshnode.jobs.sweeps import grid
-from meshnode.jobs.sweeps.handle import SweepHandle, remove_ended_budgets
+from meshnode.jobs.sweeps.handle import SweepHandle
 from meshnode.jobs.sweeps.reports import serve_reports
 from meshnode.jobs.terms import prices_part
 from meshnode.jobs.workspace import JOB_VARIABLE, remove_leftovers
 from meshnode.mesh import Mesh
-from meshnode.models.limits.run_budget import commit_budget, within_budget
+from meshnode.models.limits.run_budget import within_budget
 from meshnode.shipping.project import project_chunks
 from meshnode.shipping.sealing import UNSEALED_WARNING, Sealer, has_settings, older_hosts
 from meshnode.storage.copies import Delta, Part, fence_of
@@ -65,6 +67,23 @@ from meshnode.storage.runs import LAST, NAME, Run, Runs, all_runs, new_run, new_
 log = structlog.get_logger("meshnode.jobs")
 
 RESTART_S = 5.0
+
+
+def job_kind(execute: Execute) -> RunKind:
+    """Return the description of jobs as a kind of detached run."""
+    return RunKind(
+        name=KIND,
+        options=JobOptions,
+        execute=execute,
+        result=JobResult,
+        handle=JobHandle,
+        needs_code_host=True,
+        waits_for_slot=True,
+        waits_for_leader=True,
+        waits_for_rejoining_owner=True,
+        rows_outlive_epochs=True,
+        pauses_on_request=True,
+    )
 
 
 class Jobs:
@@ -78,9 +97,7 @@ class Jobs:
         self._accepts = slots > 0
         self.host = JobHost(mesh, detached.placement.for_code({}), site, slots)
         serve_reports(mesh, detached)
-        detached.register(
-            RunKind(name=KIND, options=JobOptions, execute=self.host.execute, result=JobResult, handle=JobHandle)
-        )
+        detached.register(job_kind(self.host.execute))
 
     async def submit(
         self,
@@ -137,8 +154,7 @@ class Jobs:
         jobs: list[JobHandle] = []
         try:
             with self._detached.submitter.in_flight(sweep.id), tempfile.TemporaryFile() as spool:
-                if request.budget_usd is not None:
-                    await commit_budget(self._mesh, sweep.id, request.budget_usd, 0.0)
+                await open_sweep_account(self._mesh, sweep.id, request.budget_usd)
                 async for data in content:
                     await asyncio.to_thread(spool.write, data)
                     if spool.tell() > request.project.size:  # which the first member reports
@@ -150,7 +166,8 @@ class Jobs:
                     files = read_in_thread(iter(partial(spool.read, 1 << 20), b""))
                     run_id = member_id(sweep.id, at + 1, len(members))
                     reusing = msgspec.structs.replace(member, reuse=reused.get(at))
-                    jobs.append(await self._submit(reusing, files, parent, run_id, values, len(members)))
+                    job = await self._submit(reusing, files, parent, run_id, values, len(members), request.budget_usd)
+                    jobs.append(job)
         except BaseException as error:
             with suppress(MeshError):
                 await uninterrupted(sweep.cancel())
@@ -234,6 +251,7 @@ class Jobs:
         run_id: str,
         values: grid.Values | None = None,
         members: int = 0,
+        sweep_budget_usd: float | None = None,
     ) -> JobHandle:
         webhook = None if request.notify is None else webhook_part(request.notify)
         placement, keys = self._placement_for(request)
@@ -257,6 +275,7 @@ class Jobs:
             webhook=webhook,
             reused=None if reused is None else _rows_of(reused),
             parent=parent,
+            sweep_budget_usd=sweep_budget_usd,
         )
         if self._mesh.me.role == "node":  # a client's log is its user's terminal
             audit("job.submit", target=run.run_id, by=spec.by)
@@ -338,14 +357,14 @@ class Jobs:
             await reuse_rows(run, _rows_of(reused), [Destination(partial(store.write, run.run_id, fence_of(0)), share)])
         me = self._mesh.me.node_id
         record = RunRecord(run.run_id, RunSpec(KIND, "", "", 0), (Copy((await store.identify()).id, me),), me, epoch=1)
-        writer = CopyWriter(self._mesh, store, self._detached.placement, record)
+        writer = CopyWriter(self._mesh, store, self._detached.placement, record, self._detached.kind_of(record))
         return replace(self._site(), keys=keys, is_submitters=True), writer, JobReader.in_store(store, run.run_id)
 
     async def maintain(self) -> None:
         """Remove what ended jobs have left on this node, until cancelled."""
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(erase_secrets_of_ended_jobs(self._mesh, self._detached.store))
-            tasks.create_task(remove_ended_budgets(self._mesh, self._detached))
+            tasks.create_task(remove_ended_sweep_accounts(self._mesh, self._detached.submitter, self._detached.kinds))
             if self._accepts:
                 tasks.create_task(maintain_folders(self._site().unstored, self._mesh, self._detached))
 

@@ -7,14 +7,13 @@ import os
 from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
 
-from consensus.machines.ledger import NANO
 from consensus.machines.runs import ACTIVE, Action, RunRecord
 from meshnode.detached.api import RunHandle
+from meshnode.detached.earlier_formats import change_budget_of_done_job
 from meshnode.errors import InvalidInput, MeshError, StorageError, Unreachable
 from meshnode.jobs.files import save_files
 from meshnode.jobs.reader import JobReader, JobResult
 from meshnode.jobs.terms import Prices, checked_prices, write_prices
-from meshnode.models.limits.run_budget import account_of_run, commit_budget
 
 FOLLOW_S = 0.1
 
@@ -73,15 +72,12 @@ class JobHandle(RunHandle):
         if is_restart and (await self.stored.spec()).restart == "never":
             raise InvalidInput(f"a new budget restarts job {self.id}, which has --restart never; pause it first")
         if budget is not None and self.status == "done" and self._mesh.state.machine.runs.unfinished_children(self.id):
-            await self._change_budget(budget)
+            if (before := self._record().budget) is None:
+                raise InvalidInput(
+                    f"job {self.id} has no budget to change; resume one of its runs with a budget instead"
+                )
+            await change_budget_of_done_job(self._mesh, self.id, before, budget)
         await super()._control(action, budget)
-
-    async def _change_budget(self, budget: float) -> None:
-        """Change the account of a job that is done, which no owner will do, for its children."""
-        rules, before = self._mesh.state.machine.ledger.rules(account_of_run(self.id)), self._record().budget
-        if rules is None or before is None:
-            raise InvalidInput(f"job {self.id} has no budget to change; resume one of its runs with a budget instead")
-        await commit_budget(self._mesh, self.id, budget, before - rules.money / NANO)
 
 
 async def follow_log(job: JobReader, may_write: Callable[[], Awaitable[bool]] | None = None) -> AsyncIterator[str]:

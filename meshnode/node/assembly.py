@@ -14,6 +14,7 @@ import msgspec
 from meshnode.backup.collect import Backups
 from meshnode.cluster.membership.service import Membership
 from meshnode.detached.api import DetachedRuns
+from meshnode.detached.children import pause_job
 from meshnode.detached.execution import Engine
 from meshnode.gateway.http.server import listen
 from meshnode.jobs.api import Jobs
@@ -105,6 +106,7 @@ class Assembly:
             spans=self.spans,
         )
         detached = DetachedRuns(self.mesh, self.engine, lambda: core.replication.status().voters, keys)
+        models.direct.on_used_up = partial(pause_job, self.mesh, detached.kind_of)
         parts = NodeComponents(
             **msgspec.structs.asdict(core),
             work=work,

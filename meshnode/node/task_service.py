@@ -9,7 +9,6 @@ import sys
 import time
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
-from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 from weakref import WeakSet
@@ -22,7 +21,6 @@ from meshnode.core.logs import is_new_warning
 from meshnode.core.text.redaction import hide_in_text
 from meshnode.core.text.suggestions import did_you_mean
 from meshnode.core.tracing import SpanRecorder, await_within, within
-from meshnode.detached.children import pause_job
 from meshnode.errors import AppError, Closed, InvalidInput, MeshError, NoWorker, UnknownMethod, Unreachable
 from meshnode.evaluation.scheduler.messages import HasDelayedTasks, RunTask, TaskReply
 from meshnode.jobs.replay.worker_gateway import WorkerGateways
@@ -134,7 +132,6 @@ class TaskService:
         if models is not None:
             self._run_workers.gateways = WorkerGateways(self._mesh, models, self._extend_timeouts)
             models.job_backend = self._run_workers.gateways.backend_for
-            models.direct.on_used_up = partial(pause_job, self._mesh)
         if self._offers and not self._is_awaited():
             await self._started()
 

@@ -1,18 +1,16 @@
-"""The handle to a sweep, and the end of its budget."""
+"""The handle to a sweep."""
 
 from __future__ import annotations
 
 import asyncio
 import os
-from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Sequence
-from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import TypeVar, cast
 
-from consensus.machines.ledger import NANO, NONE, Limit
-from consensus.machines.runs import ACTIVE, SWEEP_ID, UNFINISHED, RunRecord, Status, member_id, member_number, sweep_of
+from consensus.machines.ledger import NANO
+from consensus.machines.runs import ACTIVE, UNFINISHED, RunRecord, Status, member_id, member_number
 from meshnode.detached.api import DetachedRuns
 from meshnode.detached.messages import LiveProgress
 from meshnode.detached.status import catch_up, poll_owner, status_of
@@ -31,7 +29,6 @@ M = TypeVar("M")
 T = TypeVar("T")
 
 BATCH = 16  # members that are read or changed concurrently
-BUDGET_KEPT_S = 3600.0
 SUBMISSION_POLL_S = 0.2
 _PRECEDENCE: tuple[Status, ...] = ("running", "queued", "paused", "failed", "cancelled", "done")
 
@@ -51,7 +48,6 @@ class SweepHandle:
         """Return the table so far."""
         is_submitting = await self._is_submitting()
         records, missing = [one for one in self._records() if one.status != "deleted"], self._missing()
-        rules = self._mesh.state.machine.ledger.rules(account_of_run(self.id))
         is_exact = all(one.status not in ACTIVE for one in records)
         spent = await spent_by_run(self._mesh, prefix=self.id, is_exact=is_exact)
         stored, polled = await collect_reports(self._mesh, records)
@@ -75,7 +71,7 @@ class SweepHandle:
             run=self.id,
             name=records[0].spec.name if records else "",
             status=status,
-            budget=None if rules is None else rules.money / NANO,
+            budget=self._mesh.state.machine.ledger.budget(account_of_run(self.id)) / NANO or None,
             spent_usd=sum(one.cost_usd or 0.0 for one in members),
             names=list(dict.fromkeys(name for one in members for name in one.values)),
             members=members,
@@ -112,7 +108,7 @@ class SweepHandle:
         if all(one.status in ("done", "cancelled") and not self._has_children(one) for one in self.jobs):
             raise InvalidInput(f"each member of {self.id} is done or cancelled; submit it again with --reuse {self.id}")
         if budget_usd is not None:
-            if self._mesh.state.machine.ledger.rules(account_of_run(self.id)) is None:
+            if not self._mesh.state.machine.ledger.budget(account_of_run(self.id)):
                 raise InvalidInput(f"{self.id} has no budget to change; submit it again with --reuse and --budget-usd")
             await commit_limit(self._mesh.state, budget_limit(self.id, budget_usd))
         await self._control(("paused", "failed"), lambda job: job.resume(prices=prices), self.jobs)
@@ -206,7 +202,7 @@ class SweepHandle:
         polled: LiveProgress | MeshError | None,
         spent: Spent | None,
     ) -> SweepMember:
-        status = status_of(self._mesh, record, polled, None, spent)
+        status = status_of(self._mesh, record, polled, None, spent, self._detached.kind_of(record))
         cost = None if spent is None or (spent.unpriced_calls and not spent.usd) else spent.usd
         if isinstance(report, MeshError):
             return SweepMember(run=record.run_id, status=status.status, reason=str(report), cost_usd=cost)
@@ -226,33 +222,3 @@ class SweepHandle:
 async def _for_each(items: Sequence[M], work: Callable[[M], Awaitable[T]]) -> list[T]:
     batches = (items[at : at + BATCH] for at in range(0, len(items), BATCH))
     return [one for batch in batches for one in await asyncio.gather(*map(work, batch))]
-
-
-async def remove_ended_budgets(mesh: Mesh, detached: DetachedRuns) -> None:
-    """Remove the budgets of the sweeps that had ended at two checks in a row, until cancelled.
-
-    A budget stays while its sweep is being submitted, and while it applies to a run that can continue, which includes
-    a done child whose failed rows can be retried. One check is not enough, because a submitter may miss the poll.
-    """
-
-    def can_continue(run: RunRecord) -> bool:
-        kind = detached.kinds.get(run.spec.kind)
-        return run.status in (*UNFINISHED, "failed") or (run.status == "done" and bool(kind and kind.retries_rows))
-
-    ended: set[tuple[str, int]] = set()
-    while True:
-        await asyncio.sleep(BUDGET_KEPT_S)
-        with suppress(MeshError):
-            names = (account.removeprefix(account_of_run("")) for account, _ in mesh.state.machine.ledger)
-            budgeted = list(filter(SWEEP_ID.fullmatch, names))
-            # Poll before reading the records, so that they include the members of a submission that has just ended.
-            in_flight = await _for_each(budgeted, detached.submitter.is_in_flight)
-            if sweeps := {sweep for sweep, is_in_flight in zip(budgeted, in_flight, strict=True) if not is_in_flight}:
-                await mesh.state.barrier("linearizable")
-            records = list(runs := mesh.state.machine.runs)
-            open_runs = (one.run_id for one in records if can_continue(one))
-            sweeps.difference_update(*map(runs.charged_with, open_runs))
-            sizes = Counter(sweep_of(one.run_id) for one in records)
-            before, ended = ended, {(sweep, sizes[sweep]) for sweep in sweeps}
-            for sweep, _ in before & ended:
-                await commit_limit(mesh.state, Limit(account_of_run(sweep), NONE))

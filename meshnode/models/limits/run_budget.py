@@ -1,7 +1,8 @@
 """A run's dollar budget, which is an account in the ledger for as long as the run executes.
 
-A missing account must not mean that an ended run is unlimited. The record of a detached run says that it has ended.
-An attached run has no record, so its tasks and requests say that it has a budget.
+A run that has a budget and no open account is refused. A detached run's record says that it has a budget, and its
+commands open and close the account (`consensus.machines.run_accounts`). An attached run has no record, so its tasks and
+requests say that it has a budget, and `within_budget` opens and removes the account.
 """
 
 from __future__ import annotations
@@ -12,7 +13,9 @@ from contextlib import asynccontextmanager, suppress
 import structlog
 from msgspec.structs import replace
 
+from consensus.machines.composite import Machine
 from consensus.machines.ledger import NANO, NONE, Limit, Rules
+from consensus.machines.run_accounts import account_of_run as account_of_run
 from consensus.machines.runs import UNFINISHED, sweep_of
 from meshnode.core.cleanup import uninterrupted
 from meshnode.errors import InvalidInput, MeshError
@@ -48,16 +51,23 @@ def with_payer(call: Call, node_id: str) -> Call:
     """Return a request from one of a node's processes, with the accounts that its payer stands for."""
     run, inner_run = split_payer(call.origin.run)
     if inner_run:
-        return with_changes(call, origin=replace(call.origin, run=run, inner_run=inner_run))
+        call = with_changes(call, origin=replace(call.origin, run=run, inner_run=inner_run))
     return with_changes(call, origin=replace(call.origin, has_budget=True)) if (node_id, run) in budgeted_runs else call
 
 
 def has_ended(mesh: Mesh, origin: Origin) -> bool:
-    """Return whether the run behind a request has ended, according to this node's replica."""
-    machine = mesh.state.machine
-    if (record := machine.runs.get(origin.run)) is not None:
-        return record.status not in UNFINISHED
-    return origin.has_budget and machine.ledger.rules(account_of_run(origin.run)) is None
+    """Return whether `inactive_run` finds a run."""
+    return bool(inactive_run(mesh.state.machine, origin))
+
+
+def inactive_run(machine: Machine, origin: Origin) -> str:
+    """Return a run behind a request that has ended, or that has a budget and no open account; else ""."""
+    record = machine.runs.get(origin.run)
+    if record is not None and record.status not in UNFINISHED:
+        return origin.run
+    if record is None and origin.has_budget and not machine.ledger.budget(account_of_run(origin.run)):
+        return origin.run
+    return machine.run_accounts.unfunded(origin.run)
 
 
 def with_jobs_above(mesh: Mesh, accounts: Sequence[str]) -> Sequence[str]:
@@ -84,11 +94,6 @@ def ignored_budget(mesh: Mesh, member: Member, origin: Origin) -> str:
     is_unknown_child = member.protocol_level < NESTED_LEVEL and origin.run in machine.runs.payers
     ignored = (sweep, inner_run, *(machine.runs.charged_with(origin.run) if is_unknown_child else ()))
     return next((run for run in ignored if run and machine.ledger.rules(account_of_run(run))), "")
-
-
-def account_of_run(run_id: str) -> str:
-    """Return the name of a run's account in the ledger."""
-    return f"run {run_id}"
 
 
 def budget_limit(run_id: str, budget: float) -> Limit:

@@ -7,11 +7,11 @@ from functools import partial
 import pytest
 
 from meshnode.errors import BudgetUsedUp, InvalidInput
-from meshnode.jobs.sweeps import handle as sweep_handle
 from meshnode.models.limits.run_budget import account_of_run
 from meshnode.server.mesh_runs import MeshRuns
 from meshnode.shipping.bundle import file_of
 from meshnode.workers.deploy.sender import push
+from tests.meshnode.jobs.test_jobs import accounts_format as accounts_format
 from tests.meshnode.jobs.test_jobs import lab as lab
 from tests.meshnode.jobs.test_jobs import log_of
 from tests.meshnode.jobs.test_payer import APP, USD
@@ -139,7 +139,7 @@ async def test_a_job_that_is_done_still_limits_and_controls_its_children(lab, no
     assert (job.status, child.status) == ("done", "cancelled")
 
 
-async def test_a_retried_child_is_limited_by_the_budget_of_its_done_job(lab, node, server):
+async def test_a_retried_child_is_limited_by_the_budget_of_its_done_job(accounts_format, lab, node, server):
     answer = chat_handler("yes")
     server.answer_by(whole(400, {"error": {"message": "no"}}))
     job = await lab.submit(node, SCRIPT, "launch", budget_usd=20 * USD)
@@ -153,8 +153,7 @@ async def test_a_retried_child_is_limited_by_the_budget_of_its_done_job(lab, nod
     assert 0 < len(server.asked) - rejected <= 20
 
 
-async def test_a_retried_child_is_limited_by_the_budget_of_its_done_sweep(lab, server, monkeypatch):
-    monkeypatch.setattr(sweep_handle, "BUDGET_KEPT_S", 1.0)
+async def test_a_retried_child_is_limited_by_the_budget_of_its_done_sweep(lab, server, accounts_format):
     node = await lab.start("a", models={"small": {"base": server.base, **PRICED}})
     await push(node.mesh, [file_of("app.py", APP.encode())], (), {})
     server.answer_by(whole(400, {"error": {"message": "no"}}))

@@ -11,12 +11,13 @@ import pytest
 
 from consensus.machines.ledger import NANO
 from meshnode.cluster.security.keyfile import KeyFile, make_key, save_keys
-from meshnode.detached import ownership
+from meshnode.detached import earlier_formats, ownership
 from meshnode.errors import InvalidInput, MeshError, Unreachable
 from meshnode.jobs import job_secrets, parts
 from meshnode.jobs.host import JobCounts
 from meshnode.server.prometheus import exporter
 from meshnode.shipping import project_cache
+from meshnode.state.replication import replica
 from tests.meshnode.nodes import sees_voters
 from tests.support.waiting import until
 
@@ -67,6 +68,15 @@ def lab(nodes, tmp_path, monkeypatch):
     monkeypatch.setattr(ownership, "TICK_S", 0.1)
     monkeypatch.setattr(job_secrets, "SWEEP_S", 0.1)
     return Lab(nodes, tmp_path)
+
+
+@pytest.fixture(params=[7, 6])
+def accounts_format(request, monkeypatch):
+    """The state format that a budget leads to. In format 6, nodes open and remove the accounts."""
+    if request.param == 6:
+        monkeypatch.setattr(replica, "gives_budget", lambda _: False)
+        monkeypatch.setattr(earlier_formats, "BUDGET_KEPT_S", 1.0)
+    return request.param
 
 
 async def log_of(job):

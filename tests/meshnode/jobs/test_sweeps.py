@@ -11,15 +11,17 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from consensus.machines import runs
+from meshnode.detached import earlier_formats
 from meshnode.errors import InvalidInput, UnknownMethod
 from meshnode.jobs import api
-from meshnode.jobs.sweeps import grid, handle, reports
+from meshnode.jobs.sweeps import grid, reports
 from meshnode.models.limits import spend_records
 from meshnode.models.limits.run_budget import account_of_run, commit_budget
 from meshnode.models.request_types import Origin, Usage
 from meshnode.runs.score_history import ScoreRecorder
 from tests.meshnode.jobs.replay.conftest import sample
 from tests.meshnode.jobs.test_jobs import GATED, reason_of, started
+from tests.meshnode.jobs.test_jobs import accounts_format as accounts_format
 from tests.meshnode.jobs.test_jobs import lab as lab
 from tests.meshnode.jobs.test_verdict import ASK
 from tests.meshnode.models.stub import Stub
@@ -106,8 +108,7 @@ async def test_a_failed_member_stops_no_other_and_each_has_its_folder_and_seed(l
 
 
 @pytest.mark.slow
-async def test_members_share_one_budget_and_a_reuse_pays_only_for_new_ones(lab, monkeypatch):
-    monkeypatch.setattr(handle, "BUDGET_KEPT_S", 3.0)
+async def test_members_share_one_budget_and_a_reuse_pays_only_for_new_ones(lab, accounts_format):
     script = ASK + "import random\nfor _ in range(10): ask(str(random.random()))"
     async with Stub(sample) as server:
         node = await lab.start("a", models={"small": {"base": server.base, "price_input": 1e3, "price_output": 1e3}})
@@ -121,10 +122,12 @@ async def test_members_share_one_budget_and_a_reuse_pays_only_for_new_ones(lab, 
         table = await (await submit(lab, node, script, {"n": [3, 2, 1]}, reuse=sweep.id)).wait()
         assert ([bool(one.cost_usd) for one in table.members], len(server.asked)) == ([True, False, False], 30)
     await until(lambda: node.mesh.state.machine.ledger.rules(f"run {sweep.id}") is None)
+    assert node.mesh.state.machine.format <= accounts_format
 
 
-async def test_a_sweep_keeps_its_budget_during_a_slow_upload(lab, monkeypatch):
-    monkeypatch.setattr(handle, "BUDGET_KEPT_S", 0.05)
+@pytest.mark.parametrize("accounts_format", [6], indirect=True)
+async def test_a_sweep_keeps_its_budget_during_a_slow_upload(lab, accounts_format, monkeypatch):
+    monkeypatch.setattr(earlier_formats, "BUDGET_KEPT_S", 0.05)
     node, may_upload = await lab.start("a"), asyncio.Event()
     laptop, content = await lab.start("laptop", accepts=False, role="client"), api._content
     ledger = node.mesh.state.machine.ledger

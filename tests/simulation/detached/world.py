@@ -21,7 +21,9 @@ from meshnode.detached.messages import LiveProgress
 from meshnode.detached.ownership import RunOwnership
 from meshnode.detached.placement import Placement
 from meshnode.detached.redundancy import Redundancy
+from meshnode.detached.run_kind import RunKind
 from meshnode.errors import InvalidInput, MeshError, MeshTimeout, NoLeader, OutcomeUnknown, StorageError
+from meshnode.jobs.api import job_kind
 from meshnode.mesh import Member
 from meshnode.storage.copies import Delta, Part, StoreInfo
 from meshnode.storage.runs import Finished
@@ -52,14 +54,15 @@ class Node:
         self.me = world.members[name, "alive"]
         self.info = StoreInfo(self.disk.id)
         self.state = self
-        self.machine = SimpleNamespace(runs=RunRecords(), ledger=Ledger())
+        self.machine = SimpleNamespace(runs=RunRecords(), ledger=Ledger(), format=NEWEST)
         self.handlers: dict[type, Any] = {}
         self.heard = dict.fromkeys(world.disks, world.loop.time())
         self.applied = 0
         self.paused_until = 0.0
         self.is_dead = False
         self.is_leaving, placement = False, Placement(self)
-        self.ownership = RunOwnership(self, self, placement, self.execute)
+        kind = job_kind(self.execute) if world.kind == "job" else RunKind(name=world.kind, execute=self.execute)
+        self.ownership = RunOwnership(self, self, placement, self.execute, lambda _: kind)
         self.redundancy = Redundancy(self, self, placement, self.ownership, str)
         loops = self.ownership.watch_records, self.redundancy.maintain, self.redundancy.census.maintain
         self.tasks = [world.spawn(loop()) for loop in loops]

@@ -51,7 +51,7 @@ class Job:
     def attempt(self, **secrets: str) -> AbstractAsyncContextManager[AttemptGateway]:
         self.number, self.secrets = self.number + 1, secrets
         record = RunRecord(RUN, RunSpec("job", "tune.py", "", 0), (Copy("a", "a"),), "a", epoch=self.number)
-        writer = CopyWriter(self.node.mesh, self.store, None, record)
+        writer = CopyWriter(self.node.mesh, self.store, None, record, self.node.detached.kind_of(record))
         attempt = Attempt(
             run_id=RUN, number=self.number, seed=7, secrets=secrets, store=self.store, writer=writer, **self.options
         )

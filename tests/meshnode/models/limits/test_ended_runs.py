@@ -2,10 +2,12 @@
 
 import pytest
 
-from consensus.machines.runs import ClaimRun, ControlRun, Copy, CreateRun, ReportRun, RunSpec
+from consensus.machines.ledger import NANO
+from consensus.machines.runs import ChargeRun, ClaimRun, ControlRun, Copy, CreateRun, ReportRun, RunSpec
 from meshnode.detached.children import find_parent
 from meshnode.errors import BudgetUsedUp, InvalidInput, UnknownMethod, Unreachable
 from meshnode.evaluation.scheduler.messages import RunTask
+from meshnode.models.limits import remove_limit
 from meshnode.models.limits.run_budget import commit_budget, ignored_budget, within_budget
 from meshnode.models.node_services import DirectRequest
 from meshnode.models.request_types import Call, Origin
@@ -46,6 +48,25 @@ async def test_a_detached_run_spends_only_until_it_ends_and_again_once_it_is_res
         with pytest.raises(BudgetUsedUp, match="has ended"):
             await other.models.direct.admit(DirectRequest(call("r")))
         assert len(stub.asked) == 3
+
+
+async def test_a_detached_run_with_a_budget_spends_only_from_an_open_account(nodes):
+    async with Stub(chat_handler("yes")) as stub:
+        node = await nodes.start("host", models=priced(stub))
+        copy, propose, ledger = Copy("store", "absent"), node.mesh.state.propose, node.mesh.state.machine.ledger
+        await propose(CreateRun("r", RunSpec("evaluation", "qa", "exact", 1), (copy,)))
+        await propose(ClaimRun("r", 0, copy))
+        await propose(ControlRun("r", "resume", 3.0))
+        assert (await node.models.ask(call("r"))).status == 402  # its earlier spending is unknown
+        await propose(ChargeRun("r", NANO))
+        assert ((await node.models.ask(call("r"))).status, ledger.rules("run r").money) == (200, 2 * NANO)
+        with pytest.raises(InvalidInput, match="runs resume r --budget-usd"):
+            await remove_limit.end(node.mesh, "run r")
+        await propose(ControlRun("r", "cancel"))
+        (period,) = ledger.closed["run r"].periods.values()
+        await until(lambda: period.held() == period.spent() > 0, "the node to return its lease")
+        await propose(ControlRun("r", "delete"))
+        assert (ledger.find("run r"), len(stub.asked)) == (None, 1)
 
 
 async def test_what_an_attached_run_leaves_behind_spends_nothing_until_it_is_resumed(nodes):
