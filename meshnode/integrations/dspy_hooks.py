@@ -29,6 +29,17 @@ def wrap(module: str, name: str, wrapper: Callable[..., Any]) -> None:
     when_imported(module, replace)
 
 
+def wrap_method(module: str, kind: str, name: str, wrapper: Callable[..., Any]) -> None:
+    """Like `wrap`, for a method. The wrapper's arguments start with the instance."""
+
+    def replace() -> None:
+        owner = getattr(sys.modules[module], kind, object)
+        if (original := vars(owner).get(name)) is not None:
+            setattr(owner, name, functools.wraps(original)(lambda *args, **more: wrapper(original, *args, **more)))
+
+    when_imported(module, replace)
+
+
 def wrap_class_method(module: str, kind: str, name: str, wrapper: Callable[..., Any]) -> None:
     """Like `wrap`, for a class method. The wrapper's arguments start with the class."""
 

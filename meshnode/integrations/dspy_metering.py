@@ -1,31 +1,36 @@
 """Meters the requests of an ordinary `dspy.LM`, which calls its provider without the gateway.
 
 The hook is around DSPy's single attempt: below its cache and inside its retries, so it sees exactly what is billed.
-It applies in a worker, and in a client while a named run or a run's metric is in progress.
+A node meters the attempt in a worker, and in a client while a named run or a run's metric is in progress. Otherwise
+the hook only prices it, for a usage tracker that keeps costs. Either way it uses the gateway's parsers and prices.
 """
 
 from __future__ import annotations
 
 import asyncio
 import functools
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from concurrent.futures import Future
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from typing import Any
 from urllib.parse import urlsplit
 
 import dspy
 import msgspec
 
+from meshnode.core.config.models import ModelSettings
 from meshnode.errors import BudgetUsedUp, InvalidInput, MeshError
-from meshnode.integrations import dspy_provider
+from meshnode.integrations import dspy_provider, dspy_wire
 from meshnode.integrations.dspy_hooks import EXECUTION, wrap
 from meshnode.integrations.dspy_upstream import is_mesh_model, key_of
 from meshnode.models.blocking_api import wait_for
 from meshnode.models.gateway_address import job_hook
 from meshnode.models.limits.price_list import find_listed
+from meshnode.models.limits.prices import price_of
 from meshnode.models.node_services import DirectRequest, NodeServices, Settle
-from meshnode.models.request_types import Call, Usage, UsageDetails
+from meshnode.models.request_types import Call, Usage
+from meshnode.models.responses.token_usage import usage_in
+from meshnode.programs.adapters import is_worker_process
 from meshnode.programs.tasks.run_context import split_payer
 
 UNPRICED = "its price is unknown; if it is not free, offer it as a mesh model with price_input and price_output"
@@ -37,6 +42,7 @@ def install() -> None:
     """Install the wrappers, once."""
     wrap(EXECUTION, "_attempt", _attempt)
     wrap(EXECUTION, "_aattempt", _aattempt)
+    dspy_wire.install()
 
 
 def why_unmetered(lm: Any) -> str:
@@ -61,40 +67,43 @@ def server_of(lm: Any) -> str | None:
     return f"{parts.scheme}://{parts.netloc.rpartition('@')[2]}{parts.path}"
 
 
-def _attempt(original: Callable[..., Any], lm: Any, call: Any, *args: Any) -> None:
+def _attempt(original: Callable[..., Any], lm: Any, call: Any, engine: Any, *args: Any) -> None:
     if (node := _metering_node(lm)) is None or not node.may_block():
-        with _as_inner_run():
-            original(lm, call, *args)
+        with _as_inner_run(), _tracked(lm, args[-1]):
+            original(lm, call, engine, *args)
         return
-    with _admission(node, lm, call) as admission:
+    with _admission(node, lm, call, engine) as admission:
         settle = wait_for(admission)
-    attempt = _Attempt(args[-1])
+    attempt = _Attempt(lm, args[-1])
     try:
-        original(lm, call, *args)
-    except BaseException as error:
-        attempt.error = error
-        raise
+        with attempt.watched(reports_cost=not is_worker_process()):  # a worker's node adds it to the task
+            original(lm, call, engine, *args)
     finally:
         with suppress(MeshError):  # the node is gone, but the response is paid for
-            node.submit(settle(attempt.usage())).result()
+            node.submit(settle(attempt.usage)).result()
 
 
-async def _aattempt(original: Callable[..., Any], lm: Any, call: Any, *args: Any) -> None:
+async def _aattempt(original: Callable[..., Any], lm: Any, call: Any, engine: Any, *args: Any) -> None:
     if (node := _metering_node(lm)) is None:
-        with _as_inner_run():
-            await original(lm, call, *args)
+        with _as_inner_run(), _tracked(lm, args[-1]):
+            await original(lm, call, engine, *args)
         return
-    with _admission(node, lm, call) as admission:
+    with _admission(node, lm, call, engine) as admission:
         settle = await asyncio.wrap_future(admission)
-    attempt = _Attempt(args[-1])
+    attempt = _Attempt(lm, args[-1])
     try:
-        await original(lm, call, *args)
-    except BaseException as error:
-        attempt.error = error
-        raise
+        with attempt.watched(reports_cost=not is_worker_process()):
+            await original(lm, call, engine, *args)
     finally:
         with suppress(MeshError):  # as above
-            await asyncio.shield(asyncio.wrap_future(node.submit(settle(attempt.usage()))))
+            await asyncio.shield(asyncio.wrap_future(node.submit(settle(attempt.usage))))
+
+
+def _tracked(lm: Any, results: list[Any]) -> AbstractContextManager[None]:
+    """Watch an attempt that no node meters, if the usage tracker needs its cost."""
+    is_exempt = isinstance(lm, dspy.utils.DummyLM) or (is_mesh_model(lm) and is_worker_process())
+    is_wanted = not is_exempt and hasattr(dspy.settings.usage_tracker, "add_cost")
+    return _Attempt(lm, results).watched(reports_cost=True) if is_wanted else nullcontext()
 
 
 def _metering_node(lm: Any) -> NodeServices | None:
@@ -125,14 +134,14 @@ def _as_inner_run() -> Iterator[None]:
 
 
 @contextmanager
-def _admission(node: NodeServices, lm: Any, call: Any) -> Iterator[Future[Settle]]:
+def _admission(node: NodeServices, lm: Any, call: Any, engine: Any) -> Iterator[Future[Settle]]:
     """Request admission, for the block to wait for. A refusal becomes the error that a gateway's would."""
 
     def release(admitted: Future[Settle]) -> None:
         if not admitted.cancelled() and admitted.exception() is None:
             node.submit(admitted.result()(None))
 
-    described = Call(str(lm.model), "chat", _body_of(call), origin=dspy_provider.current_origin())
+    described = Call(str(lm.model), *dspy_wire.request_of(call, engine), origin=dspy_provider.current_origin())
     admission = node.submit(node.admit(DirectRequest(described, server_of(lm))))
     try:
         yield admission
@@ -147,45 +156,49 @@ def _admission(node: NodeServices, lm: Any, call: Any) -> Iterator[Future[Settle
         raise
 
 
-def _body_of(call: Any) -> bytes:
-    """Return the parts of a request that determine its cost, as a chat request."""
-    if (request := call.request) is None:  # DSPy 3.4 still prepares most calls in OpenAI's format
-        names = ("messages", "max_tokens", "max_completion_tokens", "n", "tools", "service_tier")
-        body = {name: call.legacy[name] for name in names if name in call.legacy}
-    else:
-        from dspy.clients.lm15_boundary import history_messages
-
-        tools = [{"type": "function", "function": repr(tool)} for tool in request.tools]
-        body = {"messages": history_messages(request), "max_tokens": request.config.max_tokens, "tools": tools}
-    return msgspec.json.encode(body, enc_hook=repr)
-
-
 class _Attempt:
-    """The outcome of one attempt. results: the list to which DSPy appends each billed response."""
+    """One attempt. results: the list to which DSPy appends each billed response.
 
-    def __init__(self, results: list[Any]) -> None:
+    usage: the usage to charge once it has ended: reported, or to be estimated, or None if it was not billed.
+    """
+
+    def __init__(self, lm: Any, results: list[Any]) -> None:
+        self._lm = lm
         self._results = results
         self._earlier = len(results)
-        self.error: BaseException | None = None
+        self.usage: Usage | None = None
 
-    def usage(self) -> Usage | None:
-        """Return the usage to charge: reported, or to be estimated, or None if the request was not billed."""
-        if len(self._results) > self._earlier:
-            return _usage_of(self._results[-1].usage)
-        error = self.error
+    @contextmanager
+    def watched(self, *, reports_cost: bool) -> Iterator[None]:
+        """Find the usage of the block's request. reports_cost: give its cost to the usage tracker."""
+        bodies, error = dspy_wire.Bodies(), None
+        try:
+            with dspy_wire.capturing(bodies):
+                yield
+        except BaseException as raised:
+            error = raised
+            raise
+        finally:
+            self.usage = self._usage_of(list(dspy_wire.usages_in(bodies)), error)
+            if reports_cost:
+                self._report_cost()
+
+    def _usage_of(self, seen: list[Usage], error: BaseException | None) -> Usage | None:
+        reported = [usage for usage in seen if not usage.estimated]
+        if reported and all(usage == reported[0] for usage in reported):  # a client may copy a response
+            return reported[0]
+        is_answered = len(self._results) > self._earlier
+        # A custom engine may use another HTTP client or several requests, which leaves DSPy's own counters.
+        if is_answered and (usage := usage_in(msgspec.json.encode({"usage": self._results[-1].usage}, enc_hook=dict))):
+            return usage
+        if seen:
+            return seen[-1]
         timed_out = "Timeout" in type(error).__name__ and getattr(error, "status", None) is None
-        return Usage(estimated=True) if timed_out or not isinstance(error, Exception) else None
+        return Usage(estimated=True) if is_answered or timed_out or not isinstance(error, Exception) else None
 
-
-def _usage_of(reported: Mapping[str, Any]) -> Usage:
-    prompt = reported.get("prompt_tokens") or reported.get("input_tokens") or 0
-    completion = reported.get("completion_tokens") or reported.get("output_tokens") or 0
-    details = dict(reported.get("prompt_tokens_details") or reported.get("input_tokens_details") or {})
-    written = details.get("cache_creation_tokens") or 0
-    return Usage(
-        prompt,
-        completion,
-        details.get("cached_tokens") or 0,
-        estimated=not (prompt or completion),
-        details=UsageDetails(written=written) if written else None,
-    )
+    def _report_cost(self) -> None:
+        tracker, name = dspy.settings.usage_tracker, str(self._lm.model)
+        if self.usage is None or not hasattr(tracker, "add_cost"):
+            return
+        if (price := price_of(name, ModelSettings(base=server_of(self._lm)))) is not None:
+            tracker.add_cost(name, price.of(self.usage))

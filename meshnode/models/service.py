@@ -49,6 +49,7 @@ from meshnode.models.endpoints.vendor_models import (
 from meshnode.models.limits.accounts import configured_rules
 from meshnode.models.limits.budget_calendar import GetTime
 from meshnode.models.limits.middleware import warn_without_price, with_limits
+from meshnode.models.limits.prices import price_of
 from meshnode.models.limits.quota_waiters import publish_quota_waiters
 from meshnode.models.limits.remove_limit import IsConfigured
 from meshnode.models.limits.run_budget import with_payer
@@ -313,22 +314,30 @@ class Models:
 
     def _price_of(self, model: str, usage: Usage) -> float:
         """Return the cost in dollars, or 0 if the price is unknown."""
-        return self.known_price_of(model, usage) or 0.0
+        return usage.money / NANO if usage.money is not None else self.known_price_of(model, usage) or 0.0
 
     def known_price_of(self, model: str, usage: Usage) -> float | None:
-        """Return the cost in dollars at the advertised price, or None if there is none."""
-        offers = (endpoint.offer() for endpoint in self._dispatcher.endpoints_of(self.offered_name(model)))
-        priced = next((offer for offer in offers if offer.usd_in >= 0), None)
-        return (usage.prompt * priced.usd_in + usage.completion * priced.usd_out) / 1e6 if priced is not None else None
+        """Return the cost of one response in dollars at the advertised price, or None if there is none."""
+        name = self.offered_name(model)
+        offers = (endpoint.offer() for endpoint in self._dispatcher.endpoints_of(name))
+        if (offer := next((offer for offer in offers if offer.usd_in >= 0), None)) is None:
+            return None
+        local = self._endpoints.get(name)
+        settings = local.settings if isinstance(local, Endpoint) else ModelSettings()
+        price = price_of(name, settings)
+        if price is None or (price.input, price.output) != (offer.usd_in, offer.usd_out):
+            price = price_of(name, ModelSettings(price_input=offer.usd_in, price_output=offer.usd_out))
+        return None if price is None else price.of(usage) / NANO
 
     def price(self, uses: Iterable[Use]) -> None:
         """Estimate from its tokens the cost of DSPy usage that `task_costs` could not attribute to the task."""
         for use in uses:
             if use.model.startswith(MESH_MODEL_PREFIX) and not use.priced:
-                tokens = Usage(use.prompt_tokens, use.completion_tokens)
+                count = max(1, use.answered)  # the sums must not select a long-context rate
+                tokens = Usage(round(use.prompt_tokens / count), round(use.completion_tokens / count))
                 usd = self.known_price_of(use.model.removeprefix(MESH_MODEL_PREFIX), tokens)
                 if usd is not None:
-                    use.priced, use.money = use.answered, round(usd * NANO)
+                    use.priced, use.money = use.answered, round(count * usd * NANO)
 
     # Local endpoints.
 

@@ -8,6 +8,7 @@ from typing import Any
 import dspy
 from dspy.utils import BaseCallback
 
+from channels.text import readable
 from meshnode import usage
 from meshnode.core.text.redaction import redacted_message, register_secret
 from meshnode.integrations.dspy import failures, program_attributes
@@ -39,6 +40,11 @@ class MetricsUsageTracker(UsageTracker):
         prompt, completion = (usage_entry.get(name) or 0 for name in ("prompt_tokens", "completion_tokens"))
         usage.count(lm, prompt_tokens=prompt, completion_tokens=completion, run=self._run)
         super().add_usage(lm, usage_entry)
+
+    def add_cost(self, lm: str, money: int) -> None:
+        """Record the cost of one billed attempt in nanodollars, which its tokens alone do not determine."""
+        if (tally := usage.counted_also.get() or self._run) is not None:
+            tally.add([usage.Use(readable(lm), priced=1, money=money)])
 
 
 class FailureCallback(BaseCallback):

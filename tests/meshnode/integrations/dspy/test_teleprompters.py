@@ -40,7 +40,8 @@ class Router(Model):
         choice["finish_reason"] = self.finish_reason if body["model"] == "writer" else "stop"
         tokens = 100 * len(body["messages"])
         usage = {"prompt_tokens": tokens, "completion_tokens": 5, "total_tokens": tokens + 5}
-        return {"id": "x", "object": "chat.completion", "model": body["model"], "choices": [choice], "usage": usage}
+        response = {"id": "x", "object": "chat.completion", "model": body["model"], "choices": [choice], "usage": usage}
+        return response | {"service_tier": body.get("service_tier", "default")}
 
     def lm(self, name):
         return dspy.LM(f"openai/{name}", api_base=self.base, api_key="none", model_type="chat", cache=False)
@@ -138,6 +139,13 @@ def test_a_small_budget_is_exceeded_by_at_most_one_run(router, budget_usd):
         optimizer.compile(dspy.Predict("ticket -> team"), trainset=tickets(0, 400))
     costs = [(100 * len(one["messages"]) * 0.15 + 5 * 0.6) / 1e6 for one in router.bodies]
     assert sum(costs) <= budget_usd + 2 * max(costs), "DSPy may repeat a request with its JSON adapter"
+
+
+def test_the_budget_counts_the_service_tier(router):
+    with dspy.context(lm=router.lm("gpt-4o").copy(service_tier="priority")):
+        best = Optimize(routed, budget_usd=0.1, max_demos=3).compile(dspy.Predict("ticket -> team"), **DATA)
+    bill = sum(1.7 * (100 * len(one["messages"]) * 2.5 + 5 * 10) / 1e6 for one in router.bodies)
+    assert best.report.spent_usd == pytest.approx(bill)
 
 
 def test_examples_without_inputs_are_rejected(router):

@@ -1,0 +1,120 @@
+"""Recovers what a `dspy.LM` sends to its provider and gets back, for the gateway's parsers.
+
+DSPy and LiteLLM normalize both, and drop much of what sets the price, such as the service tier and server tools.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator, Mapping
+from contextlib import aclosing, contextmanager, suppress
+from contextvars import ContextVar
+from typing import Any
+
+import msgspec
+
+from meshnode.core.decode_errors import UNDECODABLE
+from meshnode.integrations.dspy_hooks import wrap_method
+from meshnode.models.request_types import Form, Usage
+from meshnode.models.responses.other_formats import payloads_of, usage_of
+from meshnode.models.responses.status import embedded_error, stream_status
+from meshnode.models.responses.token_usage import usage_in
+
+_TRANSPORT = "dspy._vendor.lm15.transports._types"
+
+#: The body chunks of successful HTTP responses, by the client library's response object.
+Bodies = dict[Any, list[bytes]]
+_bodies: ContextVar[Bodies | None] = ContextVar("dspy response bodies", default=None)
+
+
+def install() -> None:
+    """Wrap the body readers of DSPy's and LiteLLM's HTTP clients. They are unaffected outside `capturing`."""
+    wrap_method(_TRANSPORT, "TransportResponse", "__iter__", _read)
+    wrap_method(_TRANSPORT, "AsyncTransportResponse", "__aiter__", _aread)
+    for module in ("httpx", "httpx2"):
+        wrap_method(module, "Response", "iter_bytes", _read)
+        wrap_method(module, "Response", "aiter_bytes", _aread)
+
+
+def request_of(call: Any, engine: Any) -> tuple[Form, bytes]:
+    """Return the format and the body of the request that an engine sends for one of DSPy's calls."""
+    from dspy.clients.backend_selection import CLIENT_KEYS
+    from dspy.clients.lm15_boundary import history_messages, request_kwargs
+
+    try:
+        if call.request is None:  # DSPy 3.4 still prepares most calls in OpenAI's format
+            fields = {name: value for name, value in call.legacy.items() if name not in CLIENT_KEYS}
+        elif hasattr(engine, "_target"):
+            provider, routed = engine._target(call.request)
+            wire, _ = getattr(provider, "_inner", provider)._build(routed, stream=False, planning=True)
+            fields = msgspec.json.decode(wire.body)
+        else:
+            fields = request_kwargs(call.request, getattr(engine, "model_type", "chat"))
+    except Exception:  # a custom engine may accept it all the same, and any other reports the problem itself
+        fields = {"messages": history_messages(call.request), "max_tokens": call.request.config.max_tokens}
+    fields |= fields.pop("extra_body", None) or {}
+    form: Form = "gemini" if "contents" in fields else "responses" if "input" in fields else "chat"
+    return form, msgspec.json.encode(fields, enc_hook=repr)
+
+
+@contextmanager
+def capturing(bodies: Bodies) -> Iterator[None]:
+    """Collect the responses that this context reads."""
+    token = _bodies.set(bodies)
+    try:
+        yield
+    finally:
+        _bodies.reset(token)
+
+
+def usages_in(bodies: Bodies) -> Iterator[Usage]:
+    """Yield what the gateway would charge for each response. One that has only an error is free."""
+    for response, chunks in bodies.items():
+        body, headers = b"".join(chunks), _headers_of(response)
+        usage = None
+        with suppress(*UNDECODABLE):
+            usage = usage_in(body)
+        usage = usage or usage_of(payloads_of(body, headers.get("content-type", "")), headers)
+        if not (usage.estimated and _has_only_error(body)):
+            yield usage
+
+
+def _has_only_error(body: bytes) -> bool:
+    status = stream_status(body)
+    return embedded_error(body) is not None or (status.error is not None and not status.has_output)
+
+
+def _headers_of(response: Any) -> Mapping[str, str]:
+    return {name.lower(): value for name, value in dict(response.headers).items()}
+
+
+def _copy_of(response: Any) -> list[bytes] | None:
+    """Return the list that is to receive a response's chunks, if it is captured."""
+    if (bodies := _bodies.get()) is None or (getattr(response, "status_code", None) or response.status) >= 300:
+        return None
+    bodies[response] = []
+    return bodies[response]
+
+
+def _read(original: Callable[..., Iterator[bytes]], response: Any, *args: Any, **options: Any) -> Iterator[bytes]:
+    chunks, copy = original(response, *args, **options), _copy_of(response)
+    return chunks if copy is None else _copied(chunks, copy)
+
+
+def _copied(chunks: Iterator[bytes], copy: list[bytes]) -> Iterator[bytes]:
+    for chunk in chunks:
+        copy.append(chunk)
+        yield chunk
+
+
+def _aread(
+    original: Callable[..., AsyncGenerator[bytes]], response: Any, *args: Any, **options: Any
+) -> AsyncIterator[bytes]:
+    chunks, copy = original(response, *args, **options), _copy_of(response)
+    return chunks if copy is None else _acopied(chunks, copy)
+
+
+async def _acopied(chunks: AsyncGenerator[bytes], copy: list[bytes]) -> AsyncIterator[bytes]:
+    async with aclosing(chunks):
+        async for chunk in chunks:
+            copy.append(chunk)
+            yield chunk
