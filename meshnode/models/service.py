@@ -300,6 +300,11 @@ class Models:
         """Return the remaining backoff for a model in seconds, by reason."""
         return self._dispatcher.waits.reasons(model) if "_dispatcher" in vars(self) else {}
 
+    def forget_failures(self, run: str | None = None) -> None:
+        """Give the failed requests of a run, or all, their attempts back."""
+        if "_dispatcher" in vars(self):
+            self._dispatcher.attempt_limit.forget(run)
+
     async def _try_each(self, call: Call) -> Answer:
         call = with_changes(call, model=self.offered_name(call.model))
         await self._is_available(call.model)
@@ -379,6 +384,8 @@ class Models:
         self._endpoints.update(made)
         retried = [name for name, one in self._endpoints.items() if try_again and name not in made and one.try_again()]
         self._wake({*made, *retried})
+        if try_again:
+            self.forget_failures()
         if self._config.discover_models:  # so that the first offers have the real capacities
             servers = (one.servers if isinstance(one, ServerPool) else [one] for one in made.values())
             await asyncio.gather(*(one.identify() for one in chain(*servers) if isinstance(one, Endpoint)))

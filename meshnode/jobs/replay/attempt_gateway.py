@@ -33,6 +33,7 @@ from meshnode.jobs.replay.vendor_routes import JobVariables
 from meshnode.mesh import Mesh
 from meshnode.models.limits.background_responses import SettleBackground
 from meshnode.models.request_types import UNMETERED, Answer, Call, Origin, with_changes
+from meshnode.models.responses.verdicts import verdict_of
 from meshnode.models.service import Models
 
 log = structlog.get_logger("meshnode.jobs")
@@ -249,13 +250,14 @@ class AttemptGateway:
         except MeshError as problem:
             self._interruption.report(StorageError(f"cannot record a response: {problem}"))
             return
+        is_broken = error is not None and flight.has_begun and verdict_of(outcome).is_outage
         if error is None:
             self._count_new_response(call, response)
             if flight.clients:
                 self._matcher.remember(key, index)
             else:
                 self._journal.release(key.digest, index)
-        elif flight.has_begun and self._shell is None and self._journal.failures[key.digest] <= MAX_BROKEN_STREAMS:
+        elif is_broken and self._shell is None and self._journal.failures[key.digest] <= MAX_BROKEN_STREAMS:
             self.counts.broken += 1
             self._note_error(error)
             self._interruption.report(Unreachable(f"a streamed response broke off: {error}"))

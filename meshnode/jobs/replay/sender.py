@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+from collections import defaultdict, deque
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from enum import Enum, auto
+from functools import partial
 from urllib.parse import urlsplit
 
 from meshnode.core.backoff import backoff_delay
@@ -16,9 +18,11 @@ from meshnode.jobs.economy.mode import Economy
 from meshnode.jobs.replay.flights import Flight
 from meshnode.jobs.replay.interruption import Interruption
 from meshnode.jobs.replay.named_servers import NamedCall, NamedServers
+from meshnode.jobs.replay.probes import minimal_probe
 from meshnode.jobs.replay.vendor_routes import JobVariables
 from meshnode.jobs.startup._meshnode_redirect import is_loopback
 from meshnode.models.limits.price_list import spelling_hint
+from meshnode.models.middleware.attempt_limit import FAILURES_TO_BLAME, AttemptLimit
 from meshnode.models.python_api import exception_for
 from meshnode.models.request_types import UNMETERED, Answer, Call, with_changes
 from meshnode.models.responses.verdicts import VERDICT, Verdict, verdict_of
@@ -26,8 +30,6 @@ from meshnode.models.service import Models
 
 FIRST_PAUSE_S = 1.0
 MAX_PAUSE_S = 15.0
-#: How often a request must fail right after another has succeeded to be at fault. Once may be a second outage.
-FAILURES_TO_BLAME = 2
 
 
 class Remedy(Enum):
@@ -75,6 +77,8 @@ class Sender:
         self._models = models
         self._own_models = models.with_keys(variables.provider_variables)
         self._named_servers = NamedServers(models)
+        self._named_limits = defaultdict[str, AttemptLimit](AttemptLimit)  # by server
+        self._failed_run: str | None = None
         self._interruption = interruption
         self._probes: dict[str, Call] = {}  # by model: the latest request that it answered
         self.offered = {offer.model for _, offer in models.offers() if offer.answered or not offer.failed}
@@ -94,7 +98,9 @@ class Sender:
         return next((reason for model in self._known_models for reason in self.waits(model)), None)
 
     async def aclose(self) -> None:
-        """Close the job's own endpoints."""
+        """Close the job's own endpoints. Unless it is interrupted, give its failed requests their attempts back."""
+        if self._failed_run is not None and self._interruption.error is None:
+            self._models.forget_failures(self._failed_run)
         await self._own_models.aclose()
         await self._named_servers.aclose()
 
@@ -108,20 +114,29 @@ class Sender:
             if isinstance(outcome, Answer) and outcome.status < 400:
                 return outcome, None
             outcome, error, remedy = self._judge(call, outcome)
-            if remedy is Remedy.PROBE and (is_server_well or verdict_of(outcome) is Verdict.BREAKS_SERVER):
-                failures_alone += 1
+            self._failed_run = call.origin.run
+            failures_alone += remedy is Remedy.PROBE and is_server_well
             if flight.has_begun or remedy is Remedy.DELIVER or failures_alone == FAILURES_TO_BLAME:
                 return outcome, await _with_spelling_hint(call, outcome, error)
             if remedy is Remedy.STOP:
                 self._interruption.report(error)
                 break
-            flight.is_key_rejected = verdict_of(outcome) is Verdict.KEY_REJECTED
-            flight.failure, pause_s = error, backoff_delay(pause_s, MAX_PAUSE_S, minimum=FIRST_PAUSE_S)
-            wait_s = max(pause_s, error.retry_after_s if isinstance(call, NamedCall) else 0.0)  # nothing else retries
-            with suppress(TimeoutError):
-                await asyncio.wait_for(self._interruption.is_stopping.wait(), wait_s)
-            is_server_well = remedy is Remedy.PROBE and await self._probe(self._probe_for(call, outcome), pause_s)
+            pause_s = await self._pause(call, flight, outcome, error, pause_s)
+            is_server_well = False
+            if remedy is Remedy.PROBE and pause_s > FIRST_PAUSE_S:  # short outages end without paying for a probe
+                is_server_well = await self._probe(call, flight, outcome, pause_s)
         return None
+
+    async def _pause(
+        self, call: Call, flight: Flight, outcome: Answer | MeshError, error: MeshError, last_s: float
+    ) -> float:
+        """Back off after a failure, and return the backoff in seconds."""
+        flight.is_key_rejected = verdict_of(outcome) is Verdict.KEY_REJECTED
+        flight.failure, pause_s = error, backoff_delay(last_s, MAX_PAUSE_S, minimum=FIRST_PAUSE_S)
+        wait_s = max(pause_s, error.retry_after_s if isinstance(call, NamedCall) else 0.0)  # nothing else retries
+        with suppress(TimeoutError):
+            await asyncio.wait_for(self._interruption.is_stopping.wait(), wait_s)
+        return pause_s
 
     def _judge(self, call: Call, outcome: Answer | MeshError) -> tuple[Answer | MeshError, MeshError, Remedy]:
         """Return what the script would get for a failure, its error, and its handling."""
@@ -186,9 +201,12 @@ class Sender:
         return response
 
     def _ask(self, call: Call) -> Awaitable[Answer]:
-        if isinstance(call, NamedCall):
-            return self._named_servers.ask(call)
-        return (self._own_models if self.is_own(call.model) else self._models).ask(call)
+        if not isinstance(call, NamedCall):
+            return (self._own_models if self.is_own(call.model) else self._models).ask(call)
+        send = partial(self._named_servers.ask, call)
+        if self._is_in_place:  # the script's own retries are the only ones
+            return send()
+        return self._named_limits[call.origin_url].ask(call, lambda *_: send())
 
     def _is_known(self, model: str, failure: Answer | MeshError) -> bool:
         """Return whether a model has been available to this job, or its vendor has been and is now gone."""
@@ -206,19 +224,32 @@ class Sender:
         """Return the remaining backoff for a model in seconds, by reason."""
         return self._own_models.dispatcher.waits.reasons(model) if self.is_own(model) else self._models.waits(model)
 
-    async def _probe(self, call: Call | None, pause_s: float) -> bool:
-        """Return whether a request that succeeded before still does. Short outages end without paying for this."""
-        if (
-            pause_s <= FIRST_PAUSE_S
-            or self._interruption.is_stopping.is_set()
-            or call is None
-            or not await self._may_spend()
-        ):
-            return False
-        outcome = await self._send(with_changes(call, reuse=False), Flight())
-        if isinstance(call, NamedCall) and isinstance(outcome, Answer) and outcome.status in (401, 403):
-            return True  # its signature has expired, but the server works
-        return isinstance(outcome, Answer) and outcome.status < 400
+    async def _probe(self, call: Call, flight: Flight, failure: Answer | MeshError, pause_s: float) -> bool:
+        """Return whether the server answers other requests. If the failed one may be billed, wait until it does.
+
+        A request that has succeeded before takes turns with a minimal one, since either may have a fault of its own.
+        """
+        is_billed = verdict_of(failure).may_be_billed
+        earlier, minimal = self._probe_for(call, failure), minimal_probe(call) if is_billed else None
+        probes = deque(one for one in (earlier, minimal) if one is not None)
+        while probes and self._interruption.error is None and not self._interruption.is_stopping.is_set():
+            if not await self._may_spend():
+                break
+            outcome = await self._send(with_changes(probes[0], reuse=False, has_fallback=True), Flight())
+            if isinstance(outcome, Answer) and outcome.status < 400:
+                return True
+            if isinstance(call, NamedCall) and isinstance(outcome, Answer) and outcome.status in (401, 403):
+                return True  # its signature has expired, but the server works
+            if not is_billed:
+                break
+            outcome, error, remedy = self._judge(call, outcome)
+            if remedy in (Remedy.DELIVER, Remedy.STOP):  # no outage, so the request itself must show what is wrong
+                return True
+            is_charged = verdict_of(outcome).may_be_billed and (isinstance(outcome, MeshError) or outcome.usage)
+            probes = deque([minimal]) if is_charged and minimal is not None else probes
+            probes.rotate()
+            pause_s = await self._pause(call, flight, outcome, error, pause_s)
+        return False
 
 
 async def _with_spelling_hint(call: Call, outcome: Answer | MeshError, error: MeshError) -> MeshError:

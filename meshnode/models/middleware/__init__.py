@@ -6,6 +6,7 @@
     circuit_breaker   stops sending requests to a failing server until it recovers
     retry             retry and failover, never after the first token
     hedging           sends a second request when the first is unusually slow
+    attempt_limit     bounds the billed attempts for a request that its caller repeats
     single_flight     deduplicates and caches identical requests
     redaction         removes secrets from a provider's errors; wraps the provider directly
 

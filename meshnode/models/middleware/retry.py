@@ -1,4 +1,4 @@
-"""Retry and failover. Only this layer retries, because nested retries would multiply.
+"""Retry and failover. No other middleware retries, and `attempt_limit` keeps callers' retries from multiplying these.
 
 A request gives up only after it has tried every endpoint, unless it is invalid (`verdicts`). Only possibly billed
 failures count against `attempts`: server errors, broken responses and timeouts. An unreachable or busy server did no
@@ -58,11 +58,13 @@ async def request_with_retry(
     policy: ModelRetryPolicy,
     pause: Callable[[float], Awaitable[None]] = asyncio.sleep,
     absence: Callable[[], str] = lambda: "",
+    on_billed: Callable[[Answer | MeshError], None] = lambda _: None,
 ) -> tuple[Answer, A]:
     """Retry a request, and return the final response and its endpoint, or raise the most telling error.
 
     choose: picks an endpoint other than the failed ones, or returns None to back off. pause: sleeps for the backoff,
     and may return early. absence: explains an outage that has left the model without endpoints, if there is one.
+    on_billed: gets each failure that may be billed.
     """
     loop = asyncio.get_running_loop()
     began = loop.time()
@@ -93,6 +95,7 @@ async def request_with_retry(
             failed.append(failure)
             if failure.verdict.may_be_billed:
                 billed.append(failure)
+                on_billed(outcome)
             continue
         waiting = [one for one in failed if not (spent and one.verdict.may_be_billed)]
         reached = [one for one in waiting if one.verdict is not Verdict.UNREACHED]

@@ -20,7 +20,7 @@ from meshnode.models.responses.stream import EventFilter, ResponseStream
 from meshnode.models.responses.stream_timer import StreamTimer, current_timer
 from meshnode.models.responses.token_usage import UsageCounter, usage_in
 from meshnode.models.responses.upstream_errors import error_of, status_of_error
-from meshnode.models.responses.verdicts import with_verdict
+from meshnode.models.responses.verdicts import broken_off, with_verdict
 
 #: Opening events and pings are withheld this long at most, so that the client's own timeouts do not expire.
 PREAMBLE_HOLD_S = 5.0
@@ -136,7 +136,7 @@ class _StatusCheck(EventFilter):
         output.append(event)
         if status.error is not None:  # stop here, because some servers send [DONE] after an error
             message = error_of(status.error).get("message") or "no details"
-            raise RemoteError(f"the model server failed mid-stream: {message}", code="broken_off")
+            raise broken_off(f"the model server failed mid-stream: {message}", status.error)
         if self._timer is not None:
             self._timer.is_thinking = status.is_thinking
 

@@ -32,19 +32,39 @@ TRIED_S = "x-meshnode-tried-s"  # time spent retrying, for local callers
 LONGEST_WAIT_S = 3600.0
 NO_SUCH_PATH = frozenset({404, 405, 501})  # statuses of a server that lacks an API format
 
+#: The codes of a failed OpenAI Response (`ResponseError` in its SDK) that the request has caused.
+REQUEST_FAULTS = frozenset({
+    "invalid_prompt", "data_residency_mismatch", "bio_policy", "misalignment_policy_violation", "invalid_image",
+    "invalid_image_format", "invalid_base64_image", "invalid_image_url", "image_too_large", "image_too_small",
+    "image_parse_error", "image_content_policy_violation", "invalid_image_mode", "image_file_too_large",
+    "unsupported_image_media_type", "empty_image_file", "failed_to_download_image", "image_file_not_found",
+})  # fmt: skip
+#: By an error's code, type or status in lowercase. Any other is a server error.
 _STATUS = {
-    "rate_limit_error": 429,
-    "overloaded_error": 529,
-    "invalid_request_error": 400,
+    # OpenAI's
+    **dict.fromkeys(REQUEST_FAULTS, 400),
+    **dict.fromkeys(("context_length_exceeded", "content_filter", "content_policy_violation"), 400),
+    **dict.fromkeys(("rate_limit_exceeded", "insufficient_quota"), 429),
+    # Anthropic's `ErrorType`. Its conflicts are not given 409, which counts as transient.
+    **dict.fromkeys(("invalid_request_error", "conflict_error"), 400),
+    **dict.fromkeys(("memory_precondition_failed_error", "memory_path_conflict_error"), 400),
     "authentication_error": 401,
     "billing_error": 402,
     "permission_error": 403,
     "not_found_error": 404,
-    "rate_limit_exceeded": 429,
-    "insufficient_quota": 429,
-    "context_length_exceeded": 400,
-    "invalid_prompt": 400,
-    "invalid_image": 400,
+    "request_too_large": 413,
+    "rate_limit_error": 429,
+    "timeout_error": 504,
+    "overloaded_error": 529,
+    # Google's `google.rpc.Code`
+    **dict.fromkeys(("invalid_argument", "failed_precondition", "out_of_range", "already_exists"), 400),
+    "unauthenticated": 401,
+    "permission_denied": 403,
+    "not_found": 404,
+    "resource_exhausted": 429,
+    "unimplemented": 501,
+    "unavailable": 503,
+    "deadline_exceeded": 504,
 }
 _DURATION = re.compile(r"(?:(\d+)d)?(?:(\d+)h)?(?:(\d+)m(?!s))?(?:(\d+(?:\.\d+)?)s)?(?:(\d+(?:\.\d+)?)ms)?")
 _IN_WORDS = re.compile(r"(?:try again|retry)(?: your request)? (?:in|after) ((?:\d+(?:\.\d+)?(?:ms|[dhms]))+)", re.I)
@@ -58,7 +78,8 @@ def status_of_error(body: bytes) -> int:
         code = int(code)
     if isinstance(code, int) and 400 <= code < 600:
         return code
-    return _STATUS.get(str(code)) or _STATUS.get(str(error.get("type")), 500)
+    names = (str(name).lower() for name in (code, error.get("type"), error.get("status")))
+    return next((_STATUS[name] for name in names if name in _STATUS), 500)
 
 
 def retry_delay(headers: Mapping[str, str], error: Mapping[str, Any]) -> float | None:

@@ -12,10 +12,11 @@ import re
 from collections.abc import Mapping
 from typing import Any, Literal, TypeAlias, cast
 
-from meshnode.errors import BudgetUsedUp, MeshError, MeshTimeout, NoLeader
+from meshnode.errors import BudgetUsedUp, MeshError, MeshTimeout, NoLeader, RemoteError
 from meshnode.models.request_types import Answer, Call
 from meshnode.models.responses.upstream_errors import (
     LONGEST_WAIT_S,
+    REQUEST_FAULTS,
     RETRY_AFTER_MS,
     SHOULD_RETRY,
     details_of,
@@ -23,6 +24,7 @@ from meshnode.models.responses.upstream_errors import (
     quota_violations,
     retry_delay,
     stated_quotas,
+    status_of_error,
 )
 from meshnode.recovery import Category, category_of_status
 
@@ -38,6 +40,7 @@ class Verdict(enum.StrEnum):
     INVALID = "request/invalid"  # no endpoint would accept it
     UNSUPPORTED = "request/unsupported"  # too long for this endpoint, or needs a feature that it lacks
     BREAKS_SERVER = "request/breaks-server"  # fails repeatedly on a server that serves other requests in between
+    EXHAUSTED = "request/attempts-exhausted"  # has done so too often to be sent again; see `attempt_limit`
     UNREACHED = "endpoint/unreached"
     BUSY = "endpoint/busy"
     FAILED = "endpoint/failed"  # a server error, a broken response or a timeout
@@ -140,6 +143,12 @@ def verdict_of(outcome: Answer | BaseException, call: Call | None = None) -> Ver
     return _BY_CATEGORY.get(outcome.category, Verdict.INVALID)
 
 
+def broken_off(message: str, error: bytes) -> RemoteError:
+    """Return the exception for an error that a server reports in the middle of a response."""
+    is_invalid = _classify(status_of_error(error), {}, error_of(error)) in (Verdict.INVALID, Verdict.UNSUPPORTED)
+    return RemoteError(message, code="http_400" if is_invalid else "broken_off")
+
+
 def may_retry_here(outcome: Answer | MeshError, verdict: Verdict) -> bool:
     """Return whether a request should wait for the endpoint that failed it. A server can forbid that."""
     if isinstance(outcome, Answer):
@@ -199,6 +208,8 @@ def _classify(status: int, headers: Mapping[str, str], error: Mapping[str, Any])
         return Verdict.BUSY
     if status in (405, 413, 501) or message.startswith(_OUTPUT_TOO_LONG) or _TOO_LONG.search(f"{codes} {own_words}"):
         return Verdict.UNSUPPORTED
+    if str(error.get("code")) in REQUEST_FAULTS:  # whatever the status, which a proxy may have chosen
+        return Verdict.INVALID
     if category is Category.FAILED:  # llama.cpp and Ollama respond with 500 if the chat template raises
         return Verdict.UNSUPPORTED if _TEMPLATE.search(message) else Verdict.FAILED
     return Verdict.INVALID

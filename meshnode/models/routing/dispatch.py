@@ -8,9 +8,13 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from contextlib import nullcontext
+from functools import partial
+
+from msgspec.structs import replace
 
 from meshnode.core.tracing import SpanRecorder
 from meshnode.errors import MeshError, Overloaded, UnknownMethod, Unreachable
+from meshnode.models.middleware.attempt_limit import AttemptLimit, Round
 from meshnode.models.middleware.hedging import Hedges, hedged
 from meshnode.models.middleware.retry import ModelRetryPolicy, request_with_retry
 from meshnode.models.middleware.single_flight import Cache, with_sharing
@@ -50,7 +54,8 @@ class ModelDispatcher:
         self._spans = spans
         self._routes = ModelLoadBalancer(own, others)
         self._hedges: dict[str, Hedges] = {}
-        self._ask = with_sharing(self._dispatch, cache, self._upstream_of)
+        self.attempt_limit = AttemptLimit()
+        self._ask = with_sharing(partial(self.attempt_limit.ask, send=self._dispatch), cache, self._upstream_of)
         self.retry_policy = ModelRetryPolicy()
         self.waits = RetryWaiters()
 
@@ -106,14 +111,15 @@ class ModelDispatcher:
     def _upstream_of(self, model: str) -> bytes:
         return combined_upstream(endpoint.offer() for endpoint in self.endpoints_of(model))
 
-    def _dispatch(self, call: Call) -> Awaitable[Answer]:
-        if self._routes.may_hedge(call.model) and reference_of(call) is None:
+    def _dispatch(self, call: Call, this: Round) -> Awaitable[Answer]:
+        if self._routes.may_hedge(call.model) and reference_of(call) is None and not this.is_repeat:
             used: list[RoutableEndpoint] = []
             hedges = self._hedges.setdefault(call.model, Hedges())
-            return hedged(lambda: self._send_with_retry(call, used), lambda: self._send_hedge(call, used), hedges)
-        return self._send_with_retry(call, None)
+            first = partial(self._send_with_retry, call, this, used)
+            return hedged(first, lambda: self._send_hedge(call, used), hedges)
+        return self._send_with_retry(call, this, None)
 
-    async def _send_with_retry(self, call: Call, used: list[RoutableEndpoint] | None) -> Answer:
+    async def _send_with_retry(self, call: Call, this: Round, used: list[RoutableEndpoint] | None) -> Answer:
         holder = await self._routes.find_holder(call) if call.form != "chat" else None
 
         def choose(failed: Collection[_NamedEndpoint]) -> _NamedEndpoint | None:
@@ -134,7 +140,8 @@ class ModelDispatcher:
             return "" if self._local(call.model) is not None else self._absence(call.model)
 
         tried: deque[_NamedEndpoint] = deque(maxlen=1)
-        answer, _ = await request_with_retry(call, choose, self.retry_policy, pause, absence)
+        policy = replace(self.retry_policy, attempts=1) if this.is_repeat else self.retry_policy
+        answer, _ = await request_with_retry(call, choose, policy, pause, absence, this.note_billed)
         return answer
 
     def _send_hedge(self, call: Call, used: list[RoutableEndpoint]) -> Awaitable[Answer] | None:

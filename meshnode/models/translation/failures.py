@@ -7,6 +7,8 @@ from contextlib import contextmanager
 from typing import Any
 
 from meshnode.errors import InvalidInput, MeshError, RemoteError
+from meshnode.models.json_bodies import encode
+from meshnode.models.responses.verdicts import broken_off
 
 #: Raised by walking JSON that has the wrong shape.
 _SHAPE_ERRORS = (AttributeError, LookupError, TypeError, ValueError, RecursionError)
@@ -38,13 +40,13 @@ def _describe(error: Exception) -> str:
     return f"{error} is missing" if isinstance(error, KeyError) else str(error)
 
 
-def generation_failed(reason: Any) -> RemoteError:
-    """Build the error for a response that the server began but did not complete."""
+def generation_failed(reason: Any, error: Any = None) -> RemoteError:
+    """Build the error for a response that the server began but did not complete. error: its own error object."""
     summary = " ".join(str(reason).split())
-    return RemoteError(f"the model server did not complete its response: {summary}", code="broken_off")
+    return broken_off(f"the model server did not complete its response: {summary}", encode({"error": error}))
 
 
 def raise_if_error(payload: Mapping[str, Any]) -> None:
     """Raise RemoteError if a response or stream event reports an error."""
     if error := payload.get("error"):
-        raise generation_failed(error.get("message") or error if isinstance(error, dict) else error)
+        raise generation_failed(error.get("message") or error if isinstance(error, dict) else error, error)
