@@ -7,6 +7,7 @@ from collections import Counter
 from dataclasses import dataclass
 
 from meshnode.core.runtime.loop_thread import LoopThread
+from meshnode.jobs.replay.probes import PROMPT
 from tests.meshnode.models.stub import Stub, completion, whole
 
 TOKENS = 2  # of a whole response, which costs a cent
@@ -58,6 +59,8 @@ class Vendor:
             return await whole(self.error, {"error": {"message": "try again later"}})(request, write)
         body = request.json
         prompt, tokens = body["messages"][-1]["content"], min(TOKENS, body.get("max_tokens") or TOKENS)
+        if prompt == PROMPT:  # a job's probe names no payer, so it is free
+            return await completion("OK", usage={"prompt_tokens": 9, "completion_tokens": 0})(request, write)
         question, _, demos = prompt.partition("|")
         payer, number = question.split()
         self.bill.append(charge := Charge(payer, prompt, tokens / TOKENS, time.monotonic(), source=request.source))
