@@ -76,12 +76,23 @@ async def report_wait_reasons(
 async def _waiting(mesh: Mesh, run_id: str) -> str | None:
     is_in_job = current_run().job_sizes is not None  # then its requests wait under the job's id
     runs = () if is_in_job else (run_id, *mesh.state.machine.runs.charged_with(run_id))
-    living = [member.node_id for member in mesh.members() if member.state == "alive"]
-    sampled = chance.sample(living, min(SAMPLED_NODES, len(living)))
+    sampled = _sample(mesh)
     if limit := await _top_reason(mesh, sampled, GetQuotaWaiters(runs)):
         return f"waiting for {limit}"
     refusal = await _top_reason(mesh, sampled, GetRetryWaiters())
     return f"waiting: {refusal}" if refusal else None
+
+
+async def budget_delay(mesh: Mesh, run_id: str) -> str | None:
+    """Return why a budget delays a run's requests, if it does."""
+    limit = await _top_reason(mesh, _sample(mesh), GetQuotaWaiters((run_id,), only_budgets=True))
+    return limit and f"waiting for {limit}"
+
+
+def _sample(mesh: Mesh) -> list[str]:
+    """Return this node and a sample of the other living ones."""
+    others = [one.node_id for one in mesh.members() if one.state == "alive" and one.node_id != mesh.me.node_id]
+    return [mesh.me.node_id, *chance.sample(others, min(SAMPLED_NODES - 1, len(others)))]
 
 
 async def _top_reason(mesh: Mesh, nodes: list[str], request: Request[dict[str, int]]) -> str | None:

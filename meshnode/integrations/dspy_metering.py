@@ -25,15 +25,17 @@ from meshnode.integrations.dspy_hooks import EXECUTION, wrap
 from meshnode.integrations.dspy_upstream import is_mesh_model, key_of
 from meshnode.models.blocking_api import wait_for
 from meshnode.models.gateway_address import job_hook
+from meshnode.models.limits.output_limit import is_cut_short, stop_reasons
 from meshnode.models.limits.price_list import find_listed
 from meshnode.models.limits.prices import price_of
-from meshnode.models.node_services import DirectRequest, NodeServices, Settle
-from meshnode.models.request_types import Call, Usage
+from meshnode.models.node_services import Admission, DirectRequest, NodeServices
+from meshnode.models.request_types import Answer, Call, Usage
 from meshnode.models.responses.token_usage import usage_in
 from meshnode.programs.adapters import is_worker_process
 from meshnode.programs.tasks.run_context import split_payer
 
 UNPRICED = "its price is unknown; if it is not free, offer it as a mesh model with price_input and price_output"
+MAX_ENDING_BYTES = 4096
 _MESH_KEY = "sk-mesh-"
 
 
@@ -72,15 +74,15 @@ def _attempt(original: Callable[..., Any], lm: Any, call: Any, engine: Any, *arg
         with _as_inner_run(), _tracked(lm, args[-1]):
             original(lm, call, engine, *args)
         return
-    with _admission(node, lm, call, engine) as admission:
-        settle = wait_for(admission)
-    attempt = _Attempt(lm, args[-1])
-    try:
-        with attempt.watched(reports_cost=not is_worker_process()):  # a worker's node adds it to the task
-            original(lm, call, engine, *args)
-    finally:
-        with suppress(MeshError):  # the node is gone, but the response is paid for
-            node.submit(settle(attempt.usage)).result()
+    with _awaited(node, lm, _request_admission(node, lm, call, engine, *args)) as requested:
+        admission = wait_for(requested)
+    while admission is not None:
+        send = _Send(node, lm, admission, *args[-2:])
+        with send.watched():
+            original(lm, dspy_wire.lowered(call, engine, admission.output_limit), engine, *args)
+        with send.concluded() as settled:
+            send.next = wait_for(settled)
+        admission = send.next
 
 
 async def _aattempt(original: Callable[..., Any], lm: Any, call: Any, engine: Any, *args: Any) -> None:
@@ -88,15 +90,15 @@ async def _aattempt(original: Callable[..., Any], lm: Any, call: Any, engine: An
         with _as_inner_run(), _tracked(lm, args[-1]):
             await original(lm, call, engine, *args)
         return
-    with _admission(node, lm, call, engine) as admission:
-        settle = await asyncio.wrap_future(admission)
-    attempt = _Attempt(lm, args[-1])
-    try:
-        with attempt.watched(reports_cost=not is_worker_process()):
-            await original(lm, call, engine, *args)
-    finally:
-        with suppress(MeshError):  # as above
-            await asyncio.shield(asyncio.wrap_future(node.submit(settle(attempt.usage))))
+    with _awaited(node, lm, _request_admission(node, lm, call, engine, *args)) as requested:
+        admission = await asyncio.wrap_future(requested)
+    while admission is not None:
+        send = _Send(node, lm, admission, *args[-2:])
+        with send.watched():
+            await original(lm, dspy_wire.lowered(call, engine, admission.output_limit), engine, *args)
+        with send.concluded() as settled:
+            send.next = await asyncio.shield(asyncio.wrap_future(settled))
+        admission = send.next
 
 
 def _tracked(lm: Any, results: list[Any]) -> AbstractContextManager[None]:
@@ -133,16 +135,19 @@ def _as_inner_run() -> Iterator[None]:
         hook.inner_run.reset(token)
 
 
+def _request_admission(node: NodeServices, lm: Any, call: Any, *args: Any) -> Future[Admission | None]:
+    described = Call(str(lm.model), *dspy_wire.request_of(call, *args), origin=dspy_provider.current_origin())
+    return node.submit(node.admit(DirectRequest(described, server_of(lm), dspy_wire.may_lower(lm, call))))
+
+
 @contextmanager
-def _admission(node: NodeServices, lm: Any, call: Any, engine: Any) -> Iterator[Future[Settle]]:
-    """Request admission, for the block to wait for. A refusal becomes the error that a gateway's would."""
+def _awaited(node: NodeServices, lm: Any, admission: Future[Admission | None]) -> Iterator[Future[Admission | None]]:
+    """Let the block wait for an admission. A refusal becomes the error that a gateway's would."""
 
-    def release(admitted: Future[Settle]) -> None:
-        if not admitted.cancelled() and admitted.exception() is None:
-            node.submit(admitted.result()(None))
+    def release(admitted: Future[Admission | None]) -> None:
+        if not admitted.cancelled() and admitted.exception() is None and (unused := admitted.result()):
+            node.submit(unused.settle(None, b""))
 
-    described = Call(str(lm.model), *dspy_wire.request_of(call, engine), origin=dspy_provider.current_origin())
-    admission = node.submit(node.admit(DirectRequest(described, server_of(lm))))
     try:
         yield admission
     except BudgetUsedUp as error:
@@ -156,6 +161,50 @@ def _admission(node: NodeServices, lm: Any, call: Any, engine: Any) -> Iterator[
         raise
 
 
+class _Send:
+    """One send of an admitted request. state, results: DSPy's records of the attempt. next: see `Admission.settle`."""
+
+    def __init__(self, node: NodeServices, lm: Any, admission: Admission, state: Any, results: list[Any]) -> None:
+        self.next: Admission | None = None
+        self._node = node
+        self._lm = lm
+        self._admission = admission
+        self._state = state
+        self._results = results
+        self._earlier = len(results)
+        self._attempt = _Attempt(lm, results)
+        self._error: BaseException | None = None
+
+    @contextmanager
+    def watched(self) -> Iterator[None]:
+        """Watch the block's request. Its error is raised by `concluded`, unless the lowered limit has caused it."""
+        try:
+            with self._attempt.watched(reports_cost=not is_worker_process()):  # a worker's node adds it to the task
+                yield
+        except BaseException as error:
+            self._error = error
+
+    @contextmanager
+    def concluded(self) -> Iterator[Future[Admission | None]]:
+        """Settle the request, for the block to wait for `next`. A response that was cut short is discarded."""
+        is_lowered = self._admission.output_limit is not None
+        ending = self._attempt.ending(self._error) if is_lowered else b""
+        settled = self._node.submit(self._admission.settle(self._attempt.usage, ending))
+        is_cut = is_lowered and is_cut_short(
+            Answer(400 if self._attempt.usage is None else 200, ending, usage=self._attempt.usage),
+            self._admission.output_limit or 0,
+        )
+        with _awaited(self._node, self._lm, settled) if is_cut else suppress(MeshError):  # if the node is gone
+            yield settled
+        if self.next is not None:
+            del self._results[self._earlier :]
+            self._state.result, self._state.retry_blocked = None, False
+        elif is_cut:
+            raise dspy.LMServerError("the node stopped before the response was complete", model=self._lm.model)
+        elif self._error is not None:
+            raise self._error
+
+
 class _Attempt:
     """One attempt. results: the list to which DSPy appends each billed response.
 
@@ -166,12 +215,13 @@ class _Attempt:
         self._lm = lm
         self._results = results
         self._earlier = len(results)
+        self._bodies = dspy_wire.Bodies()
         self.usage: Usage | None = None
 
     @contextmanager
     def watched(self, *, reports_cost: bool) -> Iterator[None]:
         """Find the usage of the block's request. reports_cost: give its cost to the usage tracker."""
-        bodies, error = dspy_wire.Bodies(), None
+        bodies, error = self._bodies, None
         try:
             with dspy_wire.capturing(bodies):
                 yield
@@ -182,6 +232,12 @@ class _Attempt:
             self.usage = self._usage_of(list(dspy_wire.usages_in(bodies)), error)
             if reports_cost:
                 self._report_cost()
+
+    def ending(self, error: BaseException | None) -> bytes:
+        """Return the part of the response or of the error that says why the request ended."""
+        if self.usage is None:
+            return str(error).encode(errors="replace")[:MAX_ENDING_BYTES]
+        return stop_reasons(b"".join(chunk for chunks in self._bodies.values() for chunk in chunks))
 
     def _usage_of(self, seen: list[Usage], error: BaseException | None) -> Usage | None:
         reported = [usage for usage in seen if not usage.estimated]

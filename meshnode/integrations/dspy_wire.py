@@ -8,13 +8,16 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator, Mapping
 from contextlib import aclosing, contextmanager, suppress
 from contextvars import ContextVar
+from dataclasses import replace
 from typing import Any
 
+import dspy
 import msgspec
 
 from meshnode.core.decode_errors import UNDECODABLE
 from meshnode.integrations.dspy_hooks import wrap_method
-from meshnode.models.request_types import Form, Usage
+from meshnode.models.limits.request_profile import profile_of
+from meshnode.models.request_types import Call, Form, Usage
 from meshnode.models.responses.other_formats import payloads_of, usage_of
 from meshnode.models.responses.status import embedded_error, stream_status
 from meshnode.models.responses.token_usage import usage_in
@@ -35,25 +38,47 @@ def install() -> None:
         wrap_method(module, "Response", "aiter_bytes", _aread)
 
 
-def request_of(call: Any, engine: Any) -> tuple[Form, bytes]:
-    """Return the format and the body of the request that an engine sends for one of DSPy's calls."""
+def request_of(call: Any, engine: Any, *args: Any) -> tuple[Form, bytes]:
+    """Return the format and the body of the request that an engine sends. The arguments are those of an attempt."""
     from dspy.clients.backend_selection import CLIENT_KEYS
     from dspy.clients.lm15_boundary import history_messages, request_kwargs
+    from dspy.lm15 import Request
 
-    try:
-        if call.request is None:  # DSPy 3.4 still prepares most calls in OpenAI's format
-            fields = {name: value for name, value in call.legacy.items() if name not in CLIENT_KEYS}
-        elif hasattr(engine, "_target"):
-            provider, routed = engine._target(call.request)
-            wire, _ = getattr(provider, "_inner", provider)._build(routed, stream=False, planning=True)
-            fields = msgspec.json.decode(wire.body)
-        else:
-            fields = request_kwargs(call.request, getattr(engine, "model_type", "chat"))
-    except Exception:  # a custom engine may accept it all the same, and any other reports the problem itself
-        fields = {"messages": history_messages(call.request), "max_tokens": call.request.config.max_tokens}
+    # DSPy 3.4 prepares most calls in OpenAI's format, and converts them only for engines other than LiteLLM.
+    request = next((one for one in (call.request, *args) if isinstance(one, Request)), None)
+    if request is None:
+        fields = {name: value for name, value in call.legacy.items() if name not in CLIENT_KEYS}
+    else:
+        try:
+            if hasattr(engine, "_target"):
+                provider, routed = engine._target(request)
+                wire, _ = getattr(provider, "_inner", provider)._build(routed, stream=False, planning=True)
+                fields = msgspec.json.decode(wire.body)
+            else:
+                fields = request_kwargs(request, getattr(engine, "model_type", "chat"))
+        except Exception:  # a custom engine may accept it all the same, and any other reports the problem itself
+            fields = {"messages": history_messages(request), "max_tokens": request.config.max_tokens}
     fields |= fields.pop("extra_body", None) or {}
     form: Form = "gemini" if "contents" in fields else "responses" if "input" in fields else "chat"
     return form, msgspec.json.encode(fields, enc_hook=repr)
+
+
+def may_lower(lm: Any, call: Any) -> bool:
+    """Return whether `lowered` applies to a call, and its response stays unseen until it has ended."""
+    is_usual = call.request is not None and isinstance(lm.engine, str) and dspy.settings.send_stream is None
+    return is_usual and "max_" not in repr(call.request.config.extensions)
+
+
+def lowered(call: Any, engine: Any, tokens: int | None) -> Any:
+    """Return a call whose request to the provider has this output limit, or else the same call."""
+    if tokens is None:
+        return call
+
+    def at_most(limit: int) -> Any:
+        return replace(call, request=replace(call.request, config=replace(call.request.config, max_tokens=limit)))
+
+    sent = profile_of(Call("", *request_of(at_most(tokens), engine))).max_output or tokens
+    return at_most(2 * tokens - sent)  # for Claude, DSPy adds the budget for thinking
 
 
 @contextmanager

@@ -433,7 +433,7 @@ class Execution:
             self._live.done = state.replay.recorded + state.replay.requested
         self._live.score = self._evaluations.summary.get("score")
         self._live.details = {
-            "waiting": self._activity or (gateway and gateway.waiting),
+            "waiting": self._activity or (gateway and (gateway.waiting or gateway.delay)),
             "attempt": state.attempts,
             "totals": msgspec.to_builtins(state.totals),
             "caveats": caveats(state.totals),

@@ -29,6 +29,7 @@ from meshnode.shipping.dotenv_files import defined_names, is_dotenv
 
 FOLDER_SETTING = "folder"  # of the run: where its command ran
 WATCH_S = 0.2
+REPEAT_DELAY_S = 60.0  # between two notices that the budget delays requests
 SLOW_STOP_S = 2.0  # an interactive shell, for one, ignores SIGTERM
 MAX_TITLE_WORDS = 5
 _PLAIN_WORD = re.compile(r"-m|[\w./][\w./+-]{0,79}")
@@ -99,13 +100,16 @@ class InPlaceExecution(Execution):
 
     async def _watch(self, gateway: AttemptGateway, unseen: UnseenConnections) -> None:
         """Sample connections, with at most 1 % of a core, and report why requests are held."""
-        reason, took_s = None, 0.0
+        reason, took_s, quiet_until_s = None, 0.0, 0.0
         while True:
             await asyncio.sleep(min(5.0, max(WATCH_S, 100 * took_s)))
             took_s = await asyncio.to_thread(_cpu_time_of, unseen.sample)
             if (waiting := gateway.waiting) and not reason:
                 self._notify(waiting)
             reason = waiting
+            if gateway.delay and time.monotonic() >= quiet_until_s:
+                self._notify(gateway.delay)
+                quiet_until_s = time.monotonic() + REPEAT_DELAY_S
 
 
 def _cpu_time_of(work: Callable[[], None]) -> float:

@@ -9,16 +9,20 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextvars import ContextVar
+from typing import Any
+
+import msgspec
 
 from meshnode.core.config.models import ModelSettings
 from meshnode.errors import BudgetUsedUp, InvalidInput, NoLeader
 from meshnode.models.limits.accounts import accounts_of
 from meshnode.models.limits.middleware import with_limits
 from meshnode.models.limits.price_list import find_listed
+from meshnode.models.limits.request_profile import profile_of
 from meshnode.models.limits.run_budget import with_payer
 from meshnode.models.limits.service import LimitService
 from meshnode.models.limits.spend_records import SpendRecords
-from meshnode.models.node_services import DirectRequest, Settle
+from meshnode.models.node_services import Admission, DirectRequest
 from meshnode.models.request_types import Answer, Backend, Call, Usage
 from meshnode.models.responses.upstream_errors import error_of
 from meshnode.models.task_tracking import tracked
@@ -28,24 +32,34 @@ from meshnode.programs.tasks.costs import task_costs
 MAX_MODELS = 256
 
 
-class _InFlight:
-    """The two events of a direct request."""
+class _DirectCall(Call, frozen=True, kw_only=True, dict=True):
+    """The description of a direct request. is_adjustable: see `DirectRequest.may_lower_output`."""
 
-    def __init__(self) -> None:
-        loop = asyncio.get_running_loop()
-        self.admitted: asyncio.Future[None] = loop.create_future()
-        self.ended: asyncio.Future[Usage | None] = loop.create_future()
+    is_adjustable: bool
+
+    @property
+    def may_lower_output(self) -> bool:
+        """Whether its output limit may be lowered to fit a budget."""
+        return self.is_adjustable
+
+
+class _InFlight:
+    """A direct request. admitted: resolves at its next send, with the output limit to use and the future of its end."""
+
+    def __init__(self, call: Call) -> None:
+        self.call = call
+        self.was_sent = False
+        self.admitted: asyncio.Future[tuple[int | None, asyncio.Future[Answer]]] = asyncio.Future()
 
 
 _in_flight: ContextVar[_InFlight] = ContextVar("direct request")
 
 
-async def _await_caller(_: Call) -> Answer:
-    """Stand in for the provider: let the caller send its request, and respond with the usage that it reports."""
-    request = _in_flight.get()
-    request.admitted.set_result(None)
-    usage = await request.ended
-    return Answer(400, b"") if usage is None else Answer(200, b"", usage=usage)
+async def _await_caller(call: Call) -> Answer:
+    """Stand in for the provider: let the caller send its request, and respond with what it reports."""
+    request, ended = _in_flight.get(), asyncio.Future[Answer]()
+    request.admitted.set_result((None if call.body is request.call.body else profile_of(call).max_output, ended))
+    return await ended
 
 
 class DirectRequests:
@@ -59,44 +73,61 @@ class DirectRequests:
         self._backends: dict[tuple[str, str | None], Backend] = {}
         self._tasks: set[asyncio.Task[Answer]] = set()
 
-    async def admit(self, request: DirectRequest) -> Settle:
+    async def admit(self, request: DirectRequest) -> Admission:
         """Wait until the request's limits have room. The caller must then settle it.
 
         Raises BudgetUsedUp, InvalidInput, NoLeader or Overloaded.
         """
-        call, backend, state = with_payer(request.call, self._node_id), await self._backend_for(request), _InFlight()
+        fields, backend = (
+            msgspec.structs.asdict(with_payer(request.call, self._node_id)),
+            await self._backend_for(request),
+        )
+        state = _InFlight(call := _DirectCall(**fields, is_adjustable=request.may_lower_output))
         if call.origin.run:
             await self._limits.catch_up(call.origin.run)
         task = asyncio.create_task(self._tracked(backend, call, state))
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
+        admission = await self._next_send(task, state)
+        assert admission is not None, "a request is either sent or refused"
+        return admission
+
+    async def _next_send(self, task: asyncio.Task[Answer], state: _InFlight) -> Admission | None:
+        """Wait until a request may be sent, or until its last response has been accounted for."""
+        origin, admitted = state.call.origin, state.admitted
 
         async def wait() -> None:
-            events: list[asyncio.Future[None] | asyncio.Task[Answer]] = [task, state.admitted]
+            events: list[asyncio.Future[Any]] = [task, admitted]
             await asyncio.wait(events, return_when=asyncio.FIRST_COMPLETED)
 
-        async def settle(usage: Usage | None) -> None:
-            if not state.ended.done():
-                state.ended.set_result(usage)
-            await asyncio.wait([task])
+        async def settle(usage: Usage | None, ending: bytes) -> Admission | None:
+            if (ended := admitted.result()[1]).done():
+                return None
+            state.admitted = asyncio.Future()
+            ended.set_result(Answer(400 if usage is None else 200, ending, usage=usage))
+            return await self._next_send(task, state)
 
         try:
-            await abandoned_runs.guard(call.origin.mark, wait) if call.origin.mark else await wait()
+            await abandoned_runs.guard(origin.mark, wait) if origin.mark and not state.was_sent else await wait()
         except BaseException:
-            state.ended.set_result(None)
-            if not state.admitted.done():
+            if admitted.done():
+                admitted.result()[1].set_result(Answer(400, b""))
+            else:
                 task.cancel()
             raise
-        if not state.admitted.done():
-            refusal = error_of(task.result().body or b"")
-            if refusal.get("reason") == BudgetUsedUp.code:
-                error = BudgetUsedUp(refusal["message"], run_id=refusal.get("run_id", ""))
-                is_inner = error.run_id == call.origin.inner_run != ""  # the script has set that budget, and handles it
-                if self.on_used_up is not None and not is_inner:
-                    await self.on_used_up(call.origin.run, str(error))
-                raise error
-            raise InvalidInput(refusal["message"])
-        return settle
+        if admitted.done():
+            state.was_sent = True
+            return Admission(settle, admitted.result()[0])
+        if (state.was_sent and task.cancelled()) or task.result().status != 402:
+            return None
+        refusal = error_of(task.result().body or b"")
+        if refusal.get("reason") == BudgetUsedUp.code:
+            error = BudgetUsedUp(refusal["message"], run_id=refusal.get("run_id", ""))
+            is_inner = error.run_id == origin.inner_run != ""  # the script has set that budget, and handles it
+            if self.on_used_up is not None and not is_inner:
+                await self.on_used_up(origin.run, str(error))
+            raise error
+        raise InvalidInput(refusal["message"])
 
     async def aclose(self) -> None:
         """Give up on the requests in flight."""

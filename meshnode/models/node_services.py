@@ -4,22 +4,34 @@ from __future__ import annotations
 
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Future
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 import msgspec
 
 from meshnode.models.request_types import Call, Usage
 from meshnode.models.routing.upstream_identity import Upstream
 
-#: Ends an admitted request with its usage, or with None if it was not billed. Only the first call counts.
-Settle: TypeAlias = Callable[[Usage | None], Coroutine[Any, Any, None]]
-
 
 class DirectRequest(msgspec.Struct, array_like=True, frozen=True):
-    """A request that its caller sends itself. call: describes it, for the estimate. base: its server, for the price."""
+    """A request that its caller sends itself. call: describes it, for the estimate. base: its server, for the price.
+
+    may_lower_output: the caller can send it with a lower output limit, and again if that limit cuts it short.
+    """
 
     call: Call
     base: str | None = None
+    may_lower_output: bool = False
+
+
+class Admission(NamedTuple):
+    """The permission to send a direct request once. output_limit: the one to use instead of its own, if any.
+
+    settle: ends it with its usage, or with None if it was not billed, and with the part of its response or error that
+    says why it ended. Returns the next admission if it must be sent again, and raises like `DirectRequests.admit`.
+    """
+
+    settle: Callable[[Usage | None, bytes], Coroutine[Any, Any, Admission | None]]
+    output_limit: int | None = None
 
 
 class NodeServices(NamedTuple):
@@ -30,6 +42,6 @@ class NodeServices(NamedTuple):
     """
 
     submit: Callable[[Coroutine[Any, Any, Any]], Future[Any]]
-    admit: Callable[[DirectRequest], Coroutine[Any, Any, Settle]]
+    admit: Callable[[DirectRequest], Coroutine[Any, Any, Admission]]
     upstream: Callable[[str, str | None], Coroutine[Any, Any, Upstream | None]]
     may_block: Callable[[], bool] = lambda: True

@@ -131,11 +131,8 @@ class Call(msgspec.Struct, array_like=True, frozen=True, dict=True):
 
     @property
     def may_lower_output(self) -> bool:
-        """Whether its output limit may be lowered to fit a budget. Only a job can pause instead of getting less.
-
-        A premium tier's rates may be estimates, so it does not get the last of a budget.
-        """
-        return self.is_job and self.tier in ("", "flex")
+        """Whether its output limit may be lowered to fit a budget."""
+        return True
 
     @property
     def options(self) -> bytes:

@@ -139,7 +139,9 @@ class Models:
         self.direct = DirectRequests(self.limits, self.spending, node_id)
         self._upstreams = UpstreamDirectory(mesh, self._endpoints.get, lambda name: self._dispatcher.endpoints_of(name))
         mesh.serve(GetSpend, lambda request, _: self.spending.sums(request.by, request.since, request.only))
-        mesh.serve(GetQuotaWaiters, lambda request, _: self.limits.waiting(request.runs))
+        mesh.serve(
+            GetQuotaWaiters, lambda request, _: self.limits.waiting(request.runs, only_budgets=request.only_budgets)
+        )
         mesh.serve(GetRetryWaiters, lambda _, __: self._dispatcher.waits.count() if "_dispatcher" in vars(self) else {})
         mesh.serve(IsConfigured, lambda request, _: self._configures(request.account))
         mesh.serve(GetTime, lambda _, __: time.time())

@@ -23,7 +23,7 @@ from meshnode.core.host.unix_socket import framed, read_frame
 from meshnode.core.runtime.loop_thread import LoopThread
 from meshnode.errors import Closed, MeshError, Unreachable, error_of
 from meshnode.models.blocking_api import BlockingModels
-from meshnode.models.node_services import DirectRequest, NodeServices, Settle
+from meshnode.models.node_services import Admission, DirectRequest, NodeServices
 from meshnode.models.request_types import Answer, Call, Origin, Usage
 from meshnode.models.routing.upstream_identity import Upstream
 from meshnode.models.worker_socket import (
@@ -87,14 +87,16 @@ class _Connection:
         finally:
             del self._waiting[number]
 
-    async def admit(self, request: DirectRequest) -> Settle:
+    async def admit(self, request: DirectRequest) -> Admission:
         """Wait until the node admits a direct request."""
-        number = (await self._exchange(admit=request)).id
+        return self._admission(await self._exchange(admit=request))
 
-        async def settle(used: Usage | None) -> None:
-            await self._exchange(settle=(number, used))
+    def _admission(self, admitted: WorkerResponse) -> Admission:
+        async def settle(used: Usage | None, ending: bytes) -> Admission | None:
+            response = await self._exchange(settle=(admitted.id, used, ending))
+            return self._admission(response) if response.is_admitted else None
 
-        return settle
+        return Admission(settle, admitted.output_limit)
 
     async def upstream(self, model: str, payer: str | None = None) -> Upstream | None:
         """Return the upstream of a mesh model."""

@@ -17,7 +17,7 @@ from meshnode.core.host.unix_socket import UnixSocketServer, framed, read_frame
 from meshnode.errors import MeshError
 from meshnode.models.cache import KEY_BYTES, WAIT_VARIABLE
 from meshnode.models.endpoints.remote import ResponsePart, response_parts
-from meshnode.models.node_services import DirectRequest, Settle
+from meshnode.models.node_services import Admission, DirectRequest
 from meshnode.models.request_types import Backend, Call, Usage
 from meshnode.models.routing.upstream_identity import Upstream
 
@@ -47,14 +47,14 @@ class CacheRequest(msgspec.Struct, array_like=True, frozen=True):
 class WorkerRequest(msgspec.Struct, array_like=True, frozen=True):
     """One request: a model call, a cache request, or one of the `NodeServices`. With none, it cancels this id.
 
-    settle: the id of an admitted direct request, and its usage. payer: see `Models.upstream`.
+    settle: the id of an admitted direct request, and the arguments of `Admission.settle`. payer: see `Models.upstream`.
     """
 
     id: int
     call: Call | None = None
     cache: CacheRequest | None = None
     admit: DirectRequest | None = None
-    settle: tuple[int, Usage | None] | None = None
+    settle: tuple[int, Usage | None, bytes] | None = None
     upstream_of: str | None = None
     payer: str | None = None
 
@@ -73,6 +73,8 @@ class WorkerResponse(msgspec.Struct, array_like=True, frozen=True):
     retry_after_s: float = 0.0
     cached: bytes | None = None
     upstream: Upstream | None = None
+    is_admitted: bool = False
+    output_limit: int | None = None
 
 
 encode = msgspec.msgpack.Encoder().encode
@@ -105,7 +107,7 @@ class WorkerSocket:
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         in_flight: dict[int, asyncio.Task[None]] = {}
-        admitted: dict[int, Settle] = {}
+        admitted: dict[int, Admission] = {}
         try:
             while True:
                 request = _decode(await read_frame(reader, FRAME_BYTES))
@@ -119,14 +121,16 @@ class WorkerSocket:
             for task in tasks:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
-            await asyncio.gather(*(settle(Usage(estimated=True)) for settle in admitted.values()))
+            await asyncio.gather(
+                *(one.settle(Usage(estimated=True), b"") for one in admitted.values()), return_exceptions=True
+            )
 
     def _dispatch(
-        self, request: WorkerRequest, writer: asyncio.StreamWriter, admitted: dict[int, Settle]
+        self, request: WorkerRequest, writer: asyncio.StreamWriter, admitted: dict[int, Admission]
     ) -> asyncio.Task[None] | None:
         """Handle a request, and return the task that will respond if it needs a response."""
         if request.id in admitted:  # cancelled before the worker learned of its admission
-            request = WorkerRequest(request.id, settle=(request.id, None))
+            request = WorkerRequest(request.id, settle=(request.id, None, b""))
         if request.admit or request.settle or request.upstream_of is not None:
             return asyncio.create_task(self._serve_node_request(request, writer, admitted))
         if request.call is not None:
@@ -142,18 +146,21 @@ class WorkerSocket:
         return None
 
     async def _serve_node_request(
-        self, request: WorkerRequest, writer: asyncio.StreamWriter, admitted: dict[int, Settle]
+        self, request: WorkerRequest, writer: asyncio.StreamWriter, admitted: dict[int, Admission]
     ) -> None:
         assert self._models is not None, "only a node with models may start workers that use them"
-        response = WorkerResponse(request.id)
+        response, admission = WorkerResponse(request.id), None
         try:
             if request.admit is not None:
-                admitted[request.id] = await self._models.direct.admit(request.admit)
+                admission = await self._models.direct.admit(request.admit)
             elif request.upstream_of is not None:
                 upstream = await self._models.upstream(request.upstream_of, request.payer)
                 response = WorkerResponse(request.id, upstream=upstream)
-            elif request.settle is not None and (settle := admitted.pop(request.settle[0], None)) is not None:
-                await settle(request.settle[1])
+            elif request.settle is not None and (sent := admitted.pop(request.settle[0], None)) is not None:
+                admission = await sent.settle(*request.settle[1:])
+            if admission is not None:
+                admitted[request.id] = admission
+                response = WorkerResponse(request.id, is_admitted=True, output_limit=admission.output_limit)
         except MeshError as error:
             response = WorkerResponse(request.id, None, "", error.code, str(error), error.retry_after_s)
         if not writer.is_closing():

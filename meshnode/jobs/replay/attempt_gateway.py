@@ -17,6 +17,7 @@ from meshnode.core.config.vendors import vendor_of
 from meshnode.core.fan_out import alive_peers, request_all
 from meshnode.core.text.redaction import hide_in_text, secrets_of
 from meshnode.errors import Closed, InvalidInput, MeshError, StorageError, Unreachable
+from meshnode.evaluation.spending import POLL_S, budget_delay
 from meshnode.jobs.attempt import Attempt, ReplayReport, RequestCounts
 from meshnode.jobs.economy.mode import Economy
 from meshnode.jobs.replay.flights import Flight
@@ -65,6 +66,7 @@ class AttemptGateway:
     """Records and replays the model responses of one attempt.
 
     environment: the base URLs and API keys that direct model clients here. They replace secrets of the same name.
+    delay: why a budget delays its requests, if it does.
     mark: if set, its requests report their waits like those of the task with this mark.
     """
 
@@ -85,6 +87,8 @@ class AttemptGateway:
         self._flights: dict[Flight, asyncio.Task[None]] = {}
         self._joinable: dict[bytes, dict[Flight, RequestKey]] = {}  # by request hash
         self._explaining: asyncio.Task[None] | None = None
+        self._watching: asyncio.Task[None] | None = None
+        self.delay: str | None = None
         self._interruption = Interruption()
         self.interrupt = self._interruption.report
         variables = JobVariables(attempt.secrets, attempt.env, attempt.dotenv_names, attempt.direct, attempt.shell)
@@ -133,9 +137,10 @@ class AttemptGateway:
                 if self._flights:
                     await asyncio.wait(self._flights.values(), timeout=FINISH_S)
         finally:
-            for task in self._flights.values():
+            tasks = [*self._flights.values(), *filter(None, [self._watching])]
+            for task in tasks:
                 task.cancel()
-            await asyncio.gather(*self._flights.values(), return_exceptions=True)
+            await asyncio.gather(*tasks, return_exceptions=True)
             await self._journal.aclose()
             if self._has_background:
                 await request_all(
@@ -181,11 +186,12 @@ class AttemptGateway:
             return await flight.response()
         except asyncio.CancelledError:
             is_held = flight.failure is not None or self._writer.is_stalled or self._sender.waits(call.model)
-            if is_held and self._shell is not None:
-                self._count_failure(Unreachable(self.waiting or "the command timed out during an outage"))
-            elif is_held:
+            reason = self.waiting or self.delay
+            if (is_held or self.delay) and self._shell is not None:
+                self._count_failure(Unreachable(reason or "the command timed out during an outage"))
+            elif is_held or self.delay:
                 # The client has timed out, so the script now has an error that a restart will undo.
-                self._interruption.report(Unreachable(self.waiting or "the script timed out during an outage"))
+                self._interruption.report(Unreachable(reason or "the script timed out during an outage"))
             raise
 
     async def _refuse(self, reason: str) -> bool:
@@ -207,7 +213,15 @@ class AttemptGateway:
         self._has_background |= b'"background"' in call.body
         self._joinable.setdefault(key.raw, {})[flight] = key
         self._flights[flight] = asyncio.create_task(self._fly(call, key, flight))
+        if self._watching is None and not self._models.limits.is_open:
+            self._watching = asyncio.create_task(self._watch_budgets())
         return flight
+
+    async def _watch_budgets(self) -> None:
+        while self._flights:
+            await asyncio.sleep(POLL_S)
+            self.delay = await budget_delay(self._mesh, self._origin.run) if self._flights else None
+        self.delay = self._watching = None
 
     # The model's side.
 

@@ -65,7 +65,7 @@ class NamedCall(Call, frozen=True, kw_only=True, dict=True):
     @property
     def may_lower_output(self) -> bool:
         """Whether its output limit may be lowered to fit a budget."""
-        return super().may_lower_output and not self.is_signed
+        return not self.is_signed
 
     @property
     def origin_url(self) -> str:

@@ -16,11 +16,27 @@ from meshnode.core.config.vendors import vendor_of
 from meshnode.core.host.setup_advice import set_price
 from meshnode.core.text.section_names import model_section
 from meshnode.errors import BudgetUsedUp, Closed, InvalidInput, Overloaded, Unreachable
-from meshnode.models.endpoints.billable import marked_usage
+from meshnode.models.endpoints.billable import mark_usage, marked_usage
 from meshnode.models.limits.accounts import accounts_of, name_of, server_account
 from meshnode.models.limits.learned_limits import MINUTE_S, RateLimitLearner, reported_limits
 from meshnode.models.limits.leases import Charge
-from meshnode.models.limits.output_limit import is_cut_short, least_output, read_whole, with_output_limit
+from meshnode.models.limits.output_limit import (
+    has_output_limit_field,
+    is_cut_short,
+    least_output,
+    read_whole,
+    thinking_tokens,
+    with_output_limit,
+)
+from meshnode.models.limits.output_sizing import (
+    ADDED_LIMIT,
+    GATHER_S,
+    MAX_SENDS,
+    SHARES,
+    USABLE_SHARE,
+    OutputSizing,
+    Traffic,
+)
 from meshnode.models.limits.price_list import spelling_hint
 from meshnode.models.limits.prices import price_of
 from meshnode.models.limits.request_profile import RequestProfile, profile_of
@@ -39,8 +55,7 @@ log = structlog.get_logger("meshnode.models")
 
 LEASE_WAIT_S = 1.0
 MAX_SUPPLIED_PRICES = 16
-#: The part of a budget's remainder that a lowered request reserves, so that it still fits after waiting for its turn.
-USABLE_SHARE = 31 / 32
+MAX_CALLERS = 256  # whose traffic an endpoint remembers
 
 
 def warn_without_price(name: str, settings: ModelSettings) -> None:
@@ -85,24 +100,22 @@ def with_limits(
     return _LimitedBackend(backend, name, settings, limits, spending, throttle, unpriced).answer
 
 
-class _Lowered(msgspec.Struct):
-    """A request whose output limit was lowered to `tokens` for the budget of `account`. worst_case: the original's."""
-
-    call: Call
-    tokens: int
-    account: str
-    worst_case: int
-
-
 class _Admission(msgspec.Struct):
-    """The resources held by a request under a limit."""
+    """The resources held by a request under a limit. profile: as it is sent."""
 
+    asked: RequestProfile
     profile: RequestProfile
     charge: Charge
+    sizing: OutputSizing | None = None
     risk: Risk = "none"
     estimate: int = 0  # the reservation without the learned excess
     slot: str | None = None  # the account in which it holds a slot for unbounded requests
-    lowered: _Lowered | None = None
+    discarded: int = 0  # the cost of its earlier responses, which were cut short
+
+    @property
+    def lowered_to(self) -> int | None:
+        """The output limit that it gets instead of its own, if any."""
+        return None if self.profile is self.asked else self.profile.max_output
 
 
 class _LimitedBackend:
@@ -133,6 +146,11 @@ class _LimitedBackend:
         self._reservations = None if price is None else Reservations(price, self._estimator)
         self._learner = RateLimitLearner()
         self._next_cleanup_s = 0.0
+        self._traffic: dict[tuple[str, ...], Traffic] = {}
+        self._rejects_added_limit = False
+        listed = None if price is None else price.listed
+        self._is_openai = listed is not None and listed.provider in ("openai", "azure")
+        self._is_claude = settings.api == "anthropic" or (listed is not None and "claude" in listed.info.id)
 
     async def answer(self, call: Call) -> Answer:
         """Admit, send and settle a request."""
@@ -140,18 +158,22 @@ class _LimitedBackend:
             return await self._at_price(call.price).answer(call)
         if self._is_paid:
             await self._limits.catch_up_after_gap()
-        try:
-            if call.origin.run:
-                await self._limits.require_active(call.origin)
-            admission = None if self._limits.is_open else await self._admit(call)
-        except BudgetUsedUp as error:
-            return limit_error(str(error), reason=error.code, run_id=error.run_id)
-        except _UnknownPrice:
-            return self._unknown_price_error(call)
-        except InvalidInput as error:
-            return limit_error(str(error))
-        if admission is not None and admission.lowered is not None:
-            return await self._send_lowered(admission.lowered, admission)
+        admission = None
+        while True:
+            try:
+                if call.origin.run:
+                    await self._limits.require_active(call.origin)
+                admission = None if self._limits.is_open else await self._admit(call, admission)
+            except BudgetUsedUp as error:
+                return limit_error(str(error), reason=error.code, run_id=error.run_id)
+            except _UnknownPrice:
+                return self._unknown_price_error(call)
+            except InvalidInput as error:
+                return limit_error(str(error))
+            if admission is None or admission.lowered_to is None:
+                break
+            if (response := await self._send_lowered(call, admission, admission.lowered_to)) is not None:
+                return response
         request = self._send(call, admission)
         if not self._is_paid:  # aborting it frees its server, and there is no cost to learn
             return await request
@@ -178,17 +200,31 @@ class _LimitedBackend:
             message = f"{hint} If the name is right: {message}"
         return limit_error(message, reason=UNLISTED_MODEL if hint or is_vendors else "")
 
-    async def _send_lowered(self, lowered: _Lowered, admission: _Admission) -> Answer:
-        """Withhold the response until it is known to be complete, so that no caller or cache gets a truncated one."""
-        call = lowered.call
-        response = await self._limits.abandoned.shield(self._send(call, admission), is_stream=call.stream)
+    async def _send_lowered(self, call: Call, admission: _Admission, tokens: int) -> Answer | None:
+        """Return a response once it is known to be complete, so that no caller or cache gets a truncated one.
+
+        None if the request must be sent again.
+        """
+        sizing, lowered = admission.sizing, with_output_limit(call, tokens, is_openai=self._is_openai)
+        assert sizing is not None, "only a sized request is lowered"
+        response = await self._limits.abandoned.shield(self._send(lowered, admission), is_stream=call.stream)
         whole = await read_whole(response)
-        if not is_cut_short(response, lowered.tokens):
+        if not is_cut_short(response, tokens):
             return whole
+        mark_usage(None)
+        sizing.sends, sizing.ceiling, was_shared = sizing.sends + 1, None, sizing.may_share
+        if response.status < 400:
+            sizing.cut_at = tokens
+            admission.discarded = (response.usage and response.usage.money) or admission.discarded
+        else:
+            sizing.may_share = False
+            self._rejects_added_limit |= admission.asked.max_output is None
+        if sizing.sends < MAX_SENDS and (response.status < 400 or was_shared):
+            return None
         # A paused job resumes once the budget has this much room, which must be worth paying for the request again.
-        need = Charge([lowered.account], 0)
-        need.run, need.money = call.origin.run, min(lowered.worst_case, 2 * admission.charge.money)
-        error = self._limits.cut_short(lowered.account, need, lowered.tokens)
+        need = Charge(admission.charge.accounts, 0, 2 * admission.charge.money)
+        need.run = call.origin.run
+        error = self._limits.cut_short(need, tokens)
         return limit_error(str(error), reason=error.code, run_id=error.run_id)
 
     async def _send(self, call: Call, admission: _Admission | None) -> Answer:
@@ -216,56 +252,73 @@ class _LimitedBackend:
                 self._learn_limits(answer)
         return answer
 
-    async def _admit(self, call: Call) -> _Admission | None:
+    async def _admit(self, call: Call, earlier: _Admission | None) -> _Admission | None:
+        """Wait until a request may be sent. earlier: its last admission, if that response was cut short."""
         limited = await self._limits.rules((self._server, *accounts_of(call)), is_paid=self._is_paid)
         if not limited:
             return None
-        # A script handles the error of a budget that it has set itself, so that one lowers no limit.
-        inner_run = call.origin.inner_run if call.origin.inner_run != call.origin.run else ""
-        profile, budgets = profile_of(call), [one for one in limited if one[1].money and one[0] != f"run {inner_run}"]
-        if not (budgets and self._is_paid and call.may_lower_output) or profile.is_background:
-            return await self._enter(call, profile, limited)
-        ceiling = None
-        while True:
-            lowered = self._lower(call, profile, budgets, ceiling)
-            sent = call if lowered is None else lowered.call
-            try:
-                admission = await self._enter(sent, profile if lowered is None else profile_of(sent), limited)
-            except BudgetUsedUp as error:  # others have spent meanwhile, or hold a part of the budget
-                if (lowered is None and ceiling is not None) or (inner_run and error.run_id == inner_run):
-                    raise
-                tried = lowered.tokens if lowered else self._estimator.longest_output(profile) // profile.choices
-                if tried <= least_output(call):
-                    raise
-                ceiling = int(tried * USABLE_SHARE)
-            else:
-                admission.lowered = lowered
-                return admission
+        profile, budgets = profile_of(call), [one for one in limited if one[1].money]
+        sizing = (earlier and earlier.sizing) or self._sizing_of(call, profile, budgets)
+        if sizing is None or not budgets:
+            return await self._enter(call, _Admission(profile, profile, Charge([one[0] for one in limited])), budgets)
+        sizing.traffic.waiting += 1
+        try:
+            await self._gather(sizing.traffic, profile, budgets)
+            while True:
+                admission = _Admission(profile, profile, Charge([one[0] for one in limited]), sizing)
+                admission.discarded = earlier.discarded if earlier else 0
+                try:
+                    return await self._enter(call, admission, budgets)
+                except BudgetUsedUp:  # others have spent meanwhile, or a silent node holds a part of the budget
+                    if call.origin.run:
+                        await self._limits.require_active(call.origin)
+                    tried = self._estimator.longest_output(admission.profile) // profile.choices
+                    if min(tried, sizing.ceiling or tried) > sizing.least and sizing.may_use_rest:
+                        sizing.ceiling = int(min(tried, sizing.ceiling or tried) * USABLE_SHARE)
+                    elif sizing.cut_at:
+                        raise self._limits.cut_short(admission.charge, sizing.cut_at) from None
+                    else:
+                        raise
+        finally:
+            sizing.traffic.waiting -= 1
 
-    def _lower(
-        self, call: Call, profile: RequestProfile, budgets: Sequence[tuple[str, Rules]], ceiling: int | None
-    ) -> _Lowered | None:
-        """Fit a request's output limit to the budgets and a ceiling. None if it fits already, or cannot be lowered."""
-        reservations, listed = self._reservations, None if self._price is None else self._price.listed
-        assert reservations is not None, "only a priced request is lowered"
-        left, account = min((self._limits.budget_left(*one), one[0]) for one in budgets)
-        left -= reservations.excess(clock(), reservations.risk(profile))
-        if (worst_case := reservations.estimate(profile)) <= left and ceiling is None:
+    def _sizing_of(
+        self, call: Call, profile: RequestProfile, budgets: Sequence[tuple[str, Rules]]
+    ) -> OutputSizing | None:
+        """Return the means to fit a request's output limit to its budgets, or None if it must stay as it is."""
+        reservations = self._reservations
+        if not (budgets and self._is_paid and call.may_lower_output) or profile.is_background or reservations is None:
             return None
-        tokens = reservations.affordable_output(profile, int(left * USABLE_SHARE))
-        tokens = max(least_output(call), tokens if ceiling is None else min(tokens, ceiling))
-        if tokens * profile.choices >= self._estimator.longest_output(profile):
+        if not has_output_limit_field(call, profile):
             return None
-        changed = with_output_limit(
-            call, tokens, is_openai=listed is not None and listed.provider in ("openai", "azure")
+        key = (call.origin.run, call.origin.user, *(account for account, _ in budgets))
+        traffic = self._traffic[key] = self._traffic.pop(key, None) or Traffic()
+        if len(self._traffic) > MAX_CALLERS:
+            del self._traffic[next(iter(self._traffic))]
+        return OutputSizing(
+            profile,
+            reservations,
+            traffic,
+            least=least_output(call),
+            thinking=thinking_tokens(call, is_claude=self._is_claude),
+            may_share=not profile.has_hidden_input,  # a second send would repeat the effects of the server's tools
+            may_use_rest=bool(call.origin.run) and profile.tier in ("", "flex"),  # other rates may be estimates
+            is_live=call.stream and not call.origin.run,
         )
-        return _Lowered(changed, tokens, account, worst_case) if profile_of(changed).max_output == tokens else None
 
-    async def _enter(self, call: Call, profile: RequestProfile, limited: Sequence[tuple[str, Rules]]) -> _Admission:
-        tokens, least = self._estimator.rate_tokens(clock(), profile)
-        admission = _Admission(profile, Charge([account for account, _ in limited], tokens, least=least))
-        admission.charge.run = call.origin.run
-        budgets, flow = [one for one in limited if one[1].money], flow_of(call)
+    async def _gather(self, traffic: Traffic, profile: RequestProfile, budgets: Sequence[tuple[str, Rules]]) -> None:
+        """Hold a caller's first large request briefly, so that it takes no more than its share if others follow."""
+        assert self._reservations is not None, "only a priced request is sized"
+        if traffic.gathers_until_s is None:
+            is_large = 8 * self._reservations.estimate(profile) > min(self._limits.room(*one).left for one in budgets)
+            traffic.gathers_until_s = clock() + GATHER_S * is_large
+        if (wait_s := traffic.gathers_until_s - clock()) > 0:
+            await asyncio.sleep(wait_s)
+
+    async def _enter(self, call: Call, admission: _Admission, budgets: Sequence[tuple[str, Rules]]) -> _Admission:
+        charge, flow = admission.charge, flow_of(call)
+        charge.run = call.origin.run
+        charge.tokens, charge.least = self._estimator.rate_tokens(clock(), admission.asked)
         if call.is_local and self._price is None:
             budgets = []
         self._limits.check_size(admission.charge)
@@ -292,9 +345,11 @@ class _LimitedBackend:
             await turn.enter_async_context(self._limits.queues.turn((self._server, flow), admission.charge, WAIT_S))
             while (account := self._reserve(admission, budgets)) is not None:
                 assert self._reservations is not None, "only a priced request can lack a slot"
+                worst_case = self._reservations.worst_case(admission.asked)
                 try:
-                    async with asyncio.timeout(began_s + WAIT_S - clock()):
-                        await self._reservations.released()
+                    with self._limits.waiting_unbounded(admission.charge, account, worst_case):
+                        async with asyncio.timeout(began_s + WAIT_S - clock()):
+                            await self._reservations.released()
                 except TimeoutError:
                     why = f"the budget of {name_of(account)} allows few concurrent calls of unknown cost; raise it"
                     raise Overloaded(f"no quota within {WAIT_S:g} s: {why}", retry_after_s=10.0) from None
@@ -307,17 +362,35 @@ class _LimitedBackend:
         """
         if not budgets or (self._price is None and self._unpriced is None):
             return None
-        reservations, profile = self._reservations, admission.profile
-        if reservations is None:
+        if (reservations := self._reservations) is None:
             raise _UnknownPrice(self._name)
+        profile = self._fitted(admission, budgets)
         if (risk := reservations.risk(profile)) != "none" and self._is_paid:
-            left, account = min((self._limits.budget_left(*one), one[0]) for one in budgets)
-            if not reservations.try_acquire(account, risk, profile, left):
-                return account
-            admission.slot = account
-        admission.risk, admission.estimate = risk, reservations.estimate(profile)
+            room = min((self._limits.room(*one) for one in budgets), key=lambda room: room.left)
+            if reservations.try_acquire(room.account, risk, profile, room.left):
+                admission.slot = room.account
+            elif risk == "output" and not self._rejects_added_limit and admission.sizing and admission.sizing.may_add:
+                profile, risk = self._fitted(admission, budgets, ADDED_LIMIT), "none"
+            else:
+                return room.account
+        admission.profile, admission.risk, admission.estimate = profile, risk, reservations.estimate(profile)
         admission.charge.money = admission.estimate + reservations.excess(clock(), risk)
+        if admission.lowered_to is not None:
+            admission.charge.tokens, admission.charge.least = self._estimator.rate_tokens(clock(), profile)
         return None
+
+    def _fitted(self, admission: _Admission, budgets: Sequence[tuple[str, Rules]], added: int = 0) -> RequestProfile:
+        """Return a request's profile at the output limit that its budgets allow now. added: for one without a limit."""
+        asked, sizing, reservations = admission.asked, admission.sizing, self._reservations
+        if sizing is None or reservations is None:
+            return asked
+        longest = added or self._estimator.longest_output(asked) // asked.choices
+        is_small = reservations.estimate(asked) * SHARES <= min(self._limits.free_budget(*one) for one in budgets)
+        if is_small and not added and sizing.ceiling is None:
+            return asked
+        rooms = [self._limits.room(*one) for one in budgets]
+        tokens = sizing.limit(rooms, longest, reservations.excess(clock(), reservations.risk(asked)))
+        return msgspec.structs.replace(asked, max_output=tokens) if added or tokens < longest else asked
 
     def _settle(self, call: Call, admission: _Admission | None, usage: Usage | None) -> None:
         """Record the cost of a request that reached the model, and report it to the caller in `usage.money`."""
@@ -334,6 +407,8 @@ class _LimitedBackend:
             reserved = admission.charge.money
             if counted is usage:
                 self._estimator.learn(clock(), admission.profile, usage)
+                if admission.sizing is not None:
+                    admission.sizing.traffic.outputs.append(usage.completion // admission.profile.choices)
             if reserved and cost is not None and self._reservations is not None:
                 if usage.estimated:
                     cost = max(cost, self._unreported_cost(admission, usage))
@@ -341,6 +416,8 @@ class _LimitedBackend:
                 self._reservations.learn(clock(), risk, estimate=estimate, reserved=reserved, cost=cost)
         self._spending.record(self._name, call.origin, counted, cost, is_confirmed=not usage.estimated)
         self._release(admission, self._estimator.counted(counted), cost or 0)
+        if cost is not None and admission is not None:
+            cost += admission.discarded
         written, tier = (0, "") if usage.details is None else (usage.details.written, usage.details.tier)
         usage.money, usage.details = cost, UsageDetails(written, tier=tier) if written or tier else None
 

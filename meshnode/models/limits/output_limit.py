@@ -9,7 +9,9 @@ import msgspec
 
 from meshnode.core.decode_errors import UNDECODABLE
 from meshnode.models.json_bodies import with_fields
+from meshnode.models.limits.request_profile import RequestProfile
 from meshnode.models.request_types import Answer, Call
+from meshnode.models.translation.reasoning import BUDGETS
 
 MIN_OUTPUT_TOKENS = 16  # the Responses API rejects less
 
@@ -24,6 +26,7 @@ _NESTED = {
 _REASON = re.compile(rb'"(?:finish_?|stop_?|done_|completion)?[rR]eason"\s*:\s*"(\w+)"')
 _AT_LIMIT = frozenset({b"length", b"max_tokens", b"max_output_tokens"})
 _THINKING_BUDGET = re.compile(rb'"budget_tokens"\s*:\s*(\d{1,9})')
+_EFFORT = re.compile(rb'"(?:reasoning_)?effort"\s*:\s*"([a-z]+)"')
 _ABOUT_LIMIT = re.compile(rb"max_?(?:completion_|output_?|new_)?tokens", re.I)
 
 
@@ -31,6 +34,25 @@ def least_output(call: Call) -> int:
     """Return the lowest output limit that a server accepts. Anthropic's must exceed the budget for thinking."""
     thinking = _THINKING_BUDGET.search(call.options)
     return MIN_OUTPUT_TOKENS + (int(thinking[1]) if thinking else 0)
+
+
+def thinking_tokens(call: Call, *, is_claude: bool) -> int:
+    """Return the output tokens that a request sets aside for reasoning.
+
+    Translation for Claude turns an effort into a budget of at most half the limit, which must not shrink.
+    """
+    if is_claude and call.form != "messages" and (effort := _EFFORT.search(call.options)):
+        return 2 * BUDGETS.get(effort[1].decode(), 0)
+    return least_output(call) - MIN_OUTPUT_TOKENS
+
+
+def has_output_limit_field(call: Call, profile: RequestProfile) -> bool:
+    """Return whether a request has an output limit, or a format in which it can be given one."""
+    if profile.max_output is not None:
+        return profile.max_output > 0
+    if call.form == "gemini":
+        return "generation_config" not in call.fields
+    return call.form in ("chat", "responses") or b'"num_predict"' in call.options
 
 
 def with_output_limit(call: Call, tokens: int, *, is_openai: bool) -> Call:
@@ -63,6 +85,11 @@ def is_cut_short(response: Answer, tokens: int) -> bool:
     if reasons := _REASON.findall(body):
         return any(reason.lower() in _AT_LIMIT for reason in reasons)
     return response.usage is not None and response.usage.completion >= tokens
+
+
+def stop_reasons(body: bytes) -> bytes:
+    """Return the parts of a successful response that `is_cut_short` reads."""
+    return b",".join(found[0] for found in _REASON.finditer(body))
 
 
 async def read_whole(response: Answer) -> Answer:

@@ -70,13 +70,16 @@ class Reservations:
     def try_acquire(self, account: str, risk: Risk, profile: RequestProfile, left: int) -> bool:
         """Take a slot if one is free, or if the budget that is `left` covers the worst case of all running requests."""
         running = self._running[account, risk]
-        if running >= self._allowed[risk]:
-            prompt = self._prompt(profile) if risk == "output" else self._context
-            output = MAX_OUTPUT_TOKENS if profile.max_output is None else profile.max_output
-            if (running + 1) * self._cost(profile, prompt, output * profile.choices) > left:
-                return False
+        if running >= self._allowed[risk] and (running + 1) * self.worst_case(profile) > left:
+            return False
         self._running[account, risk] += 1
         return True
+
+    def worst_case(self, profile: RequestProfile) -> int:
+        """Return the cost of a request of unknown cost with the longest possible prompt and output."""
+        prompt = self._prompt(profile) if self.risk(profile) == "output" else self._context
+        output = MAX_OUTPUT_TOKENS if profile.max_output is None else profile.max_output
+        return self._cost(profile, prompt, output * profile.choices)
 
     def release(self, account: str, risk: Risk) -> None:
         """Free a slot."""

@@ -9,16 +9,17 @@ from __future__ import annotations
 import asyncio
 import math
 import time
-from collections import deque
-from collections.abc import Callable, Collection, Sequence
-from contextlib import suppress
+from collections import Counter, deque
+from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from functools import partial
 from typing import Any, ClassVar
 
 import structlog
 
 from channels.rng import chance
 from channels.transport import ChannelName
-from consensus.machines.ledger import NANO, NONE, By, Kind, Ledger, Limit, Per, Rules, Take, Taken
+from consensus.machines.ledger import NANO, NONE, BudgetGrant, By, Kind, Ledger, Limit, Per, Period, Rules, Take, Taken
 from meshnode.core.audit import Actor, acting_as, audit
 from meshnode.core.fan_out import request_all
 from meshnode.core.lease_clock import lease_clock
@@ -30,12 +31,14 @@ from meshnode.models.limits.abandoned_requests import AbandonedRequests
 from meshnode.models.limits.accounts import format_limit, format_limits, limit_fields, name_of, split_server
 from meshnode.models.limits.background_responses import BackgroundResponses
 from meshnode.models.limits.budget_calendar import BudgetCalendar, GetTime, period_of
+from meshnode.models.limits.budget_delays import format_delay
 from meshnode.models.limits.budget_refusals import BudgetRefusals
 from meshnode.models.limits.caller_queues import CallerQueues
 from meshnode.models.limits.leases import Charge
-from meshnode.models.limits.run_budget import account_of_run, has_ended, jobs_stopped_by, with_jobs_above
+from meshnode.models.limits.output_sizing import Room
+from meshnode.models.limits.run_budget import account_of_run, inactive_run, jobs_stopped_by, with_jobs_above
 from meshnode.models.limits.set_limit import commit_limit
-from meshnode.models.limits.shares import Shares
+from meshnode.models.limits.shares import BudgetUse, Shares
 from meshnode.models.limits.spend_checkpoint import SpendCheckpoint
 from meshnode.models.limits.user_accounts import COPY_SUFFIX, DEFAULT, USER, accounts_of_user
 from meshnode.models.request_types import Origin
@@ -53,6 +56,7 @@ CLOCK_POLL_INTERVAL_S = 60.0  # interval between polls of peers' clocks
 CLOCK_POLL_PEERS = 8  # peers per poll
 CLOCK_POLL_TIMEOUT_S = 1.0
 ANNOUNCE_TIMEOUT_S = 1.0
+OPENING_POLL_S = 0.2
 MAX_KNOWN_RUNS = 256
 _YEAR_5138 = 1e11
 
@@ -66,6 +70,7 @@ class GetQuotaWaiters(Request[dict[str, int]], array_like=True, frozen=True):
     channel: ClassVar[ChannelName] = "coordination"
     reply: ClassVar[Any] = dict[str, int]
     runs: tuple[str, ...] = ()
+    only_budgets: bool = False
 
 
 class Tickets(Request[None], array_like=True, frozen=True):
@@ -98,6 +103,7 @@ class LimitService:
         self._declaring: asyncio.Task[None] | None = None
         self._learning: asyncio.Task[None] | None = None
         self._futures: dict[Charge, asyncio.Future[None]] = {}
+        self._unbounded: dict[Charge, tuple[str, int]] = {}
         self._renewal: asyncio.Task[None] | None = None
         self._timer: asyncio.TimerHandle | None = None
         self._timer_s = math.inf
@@ -135,12 +141,23 @@ class LimitService:
         known = self.ledger.get(account)
         return rules != NONE and (known is None or known.configured == NONE)
 
-    def budget_left(self, account: str, rules: Rules) -> int:
-        """Return the unspent part of an account's budget, as far as this node knows."""
+    def room(self, account: str, rules: Rules) -> Room:
+        """Return what remains of an account's budget, as far as this node knows."""
+        period, lease, own = self._budget(account, rules)
+        left = rules.money - period.spent() - max(0, own.spent - lease.spent)
+        return Room(account, left, self.free_budget(account, rules), own.running)
+
+    def free_budget(self, account: str, rules: Rules) -> int:
+        """Return the part of a budget that is not spent, reserved here or leased elsewhere. Faster than `room`."""
+        period, lease, own = self._budget(account, rules)
+        return rules.money - (period.held() - lease.held) - max(own.spent, lease.spent) - own.reserved
+
+    def _budget(self, account: str, rules: Rules) -> tuple[Period, BudgetGrant, BudgetUse]:
+        """Return a budget's current period, this node's lease in it, and its use of that lease."""
         number, known = self.period(account, rules.per), self.ledger.get(account)
-        period = None if known is None else known.periods.get(number)
-        own = 0 if self._shares is None else self._shares.spent(account, number)
-        return rules.money - max(own, 0 if period is None else period.spent())
+        period = (known and known.periods.get(number)) or Period()
+        own = BudgetUse() if self._shares is None else self._shares.use_of(account, number)
+        return period, period.purses.get(self._node_id) or BudgetGrant(0), own
 
     def learned(self, account: str) -> Rules:
         """Return the limits that an account has learned from a server."""
@@ -222,7 +239,7 @@ class LimitService:
         self._last_paid_s = clock()
 
     async def require_active(self, origin: Origin) -> None:
-        """Raise BudgetUsedUp if the run behind a request has ended, or NoLeader if that cannot be confirmed."""
+        """Raise BudgetUsedUp if a request's run has ended or lacks its account, or NoLeader if that is unconfirmed."""
         if origin.inner_run:
             await self.catch_up(origin.inner_run)
             self._checkpoint.exclude(account_of_run(origin.inner_run))
@@ -231,14 +248,20 @@ class LimitService:
             await self.catch_up(origin.run)  # a job may just have submitted it
         if origin.run in runs.payers:
             self._checkpoint.link(origin.run, runs.charged_with(origin.run))
-        if has_ended(self._mesh, origin):
+        machine, until_s = self._mesh.state.machine, clock() + NO_LEADER_S
+        while inactive_run(machine, origin):
             try:
                 await self._mesh.state.barrier("linearizable", NO_LEADER_S)  # it may just have started or resumed
             except MeshError:
                 raise self._no_leader() from None
-            if has_ended(self._mesh, origin):
-                message = f"run {origin.run} has ended, so it can spend nothing; resume it, or start a new run"
-                raise BudgetUsedUp(message, run_id=origin.run)
+            if not (run := inactive_run(machine, origin)):
+                return
+            if not runs.has_unfinished(run):
+                message = f"run {run} has ended, so it can spend nothing; resume it, or start a new run"
+                raise BudgetUsedUp(message, run_id=run)
+            if run == origin.run or clock() >= until_s:
+                raise BudgetUsedUp(f"the budget of run {run} is not open yet; resume run {origin.run}", run_id=run)
+            await asyncio.sleep(OPENING_POLL_S)  # the job above it has just got its first budget, and is restarting
 
     def may_limit(self, accounts: Sequence[str]) -> bool:
         """Return whether this node knows of a limit, committed or not, that may apply to these accounts."""
@@ -294,10 +317,9 @@ class LimitService:
             async with asyncio.timeout(WAIT_S):
                 await future
         except BaseException as error:
-            lacks = charge.lacks
+            why = self._wait_reason(charge) if isinstance(error, TimeoutError) else ""
             self.leave(charge)
-            if isinstance(error, TimeoutError):
-                why = self._wait_reason(*lacks) if lacks is not None else "its turn"
+            if why:
                 raise Overloaded(f"no quota within {WAIT_S:g} s: waiting for {why}", retry_after_s=10.0) from None
             raise
         finally:
@@ -309,22 +331,40 @@ class LimitService:
             self._admit(self._shares.leave(clock(), charge, tokens=tokens, money=money))
             self._schedule_renewal()
 
-    def waiting(self, runs: Collection[str] = ()) -> dict[str, int]:
-        """Return the number of waiting requests, by human-readable reason. runs: omit the budgets of all others.
+    def waiting(self, runs: Collection[str] = (), *, only_budgets: bool = False) -> dict[str, int]:
+        """Return the number of waiting requests, by human-readable reason. runs: omit the requests of all others.
 
-        A short wait for a budget is the routine renewal of its lease, however much is left, and is not reported.
+        A short wait for a budget that has room is the routine renewal of its lease, and is not reported.
         """
-        found: dict[str, int] = {}
-        if self._shares is not None:
-            reason, run, is_routine = "", "", False
-            for charge in self._shares.waiting:
-                if charge.lacks is not None:
-                    scope, _, name = charge.lacks[0].partition(" ")
-                    reason, run = self._wait_reason(*charge.lacks), name if scope == "run" else ""
-                    is_routine = charge.lacks[1] == "money" and clock() < charge.queued_s + ROUTINE_WAIT_S
-                if not is_routine and (not (runs and run) or run in runs):
-                    found[reason] = found.get(reason, 0) + 1 + charge.behind
-        return found
+        found: Counter[str] = Counter()
+        reason, scope, is_reported = "", "", False
+        for charge in () if self._shares is None else self._shares.waiting:
+            if charge.lacks is not None:
+                (scope, kind), reason = charge.lacks, self._wait_reason(charge)
+                is_reported = not only_budgets
+                if kind == "money":
+                    is_short = charge.money > self.free_budget(scope, self.ledger.rules(scope) or NONE)
+                    is_reported = is_short or (is_reported and clock() >= charge.queued_s + ROUTINE_WAIT_S)
+            if is_reported and _is_of(runs, charge, scope):
+                found[reason] += 1 + charge.behind
+        for charge, (account, worst_case) in self._unbounded.items():
+            if _is_of(runs, charge, account) and (rules := self.ledger.rules(account)) is not None:
+                room = self.room(account, rules)
+                enough = rules.money - room.left + (room.running + 1 + charge.behind) * worst_case
+                found[format_delay(account, rules, "which allows few requests of unknown cost", enough)] += (
+                    1 + charge.behind
+                )
+        return dict(found)
+
+    @contextmanager
+    def waiting_unbounded(self, charge: Charge, account: str, worst_case: int) -> Iterator[None]:
+        """Report a request that waits for others of unknown cost. worst_case: what a budget must cover for each."""
+        self._unbounded[charge] = account, worst_case
+        self.on_wait()
+        try:
+            yield
+        finally:
+            del self._unbounded[charge]
 
     async def release_leases(self) -> None:
         """Release this node's leases at shutdown."""
@@ -377,7 +417,7 @@ class LimitService:
         shares = Shares(
             self._node_id,
             epoch,
-            self.ledger.rules,
+            partial(self.ledger.rules_for, self._node_id),
             self.period,
             checkpoints=self._checkpoint,
             before=spent,
@@ -391,7 +431,7 @@ class LimitService:
         return self.ledger.can_grant(self._mesh.state.machine.log_ms + int(ahead_s * 1000), account, kind, need)
 
     def _leased(self, account: str, number: int, epoch: int) -> int:
-        known = self.ledger.get(account)
+        known = self.ledger.find(account)
         period = None if known is None else known.periods.get(number)
         lease = None if period is None else period.purses.get(self._node_id)
         return lease.held if lease is not None and lease.life == epoch else 0
@@ -544,15 +584,26 @@ class LimitService:
             "minute: shorten it, lower its max_tokens, or raise the limit"
         )
 
-    def _wait_reason(self, account: str, kind: Kind) -> str:
+    def _wait_reason(self, charge: Charge) -> str:
+        if charge.lacks is None:
+            return "its turn"
+        account, kind = charge.lacks
         rules = self.ledger.rules(account) or Rules()
         if (problem := self._mesh.state.freshness.problem) is not None:
             return f"a leader to grant quota ({problem})"
-        limit = f"the limit of {name_of(account)}: {format_limit(rules, kind)}"
-        return f"{limit}, whose rest is reserved for other requests" if kind == "money" else limit
+        if kind != "money":
+            return f"the limit of {name_of(account)}: {format_limit(rules, kind)}"
+        # Other nodes probably have as many waiting. Shares grow with the budget, which the factor allows for.
+        nodes = max(1, len(self._budget(account, rules)[0].purses))
+        queued = sum(one.money * (1 + one.behind) for one in self._futures if account in one.accounts)
+        room = self.room(account, rules)
+        enough = rules.money - room.left + 2 * (room.left - room.free + nodes * queued)
+        return format_delay(account, rules, "whose rest is reserved for other requests", max(enough, 2 * rules.money))
 
-    def cut_short(self, account: str, charge: Charge, tokens: int) -> BudgetUsedUp:
-        """Return the error for a response that needed more than the output tokens which a budget covered."""
+    def cut_short(self, charge: Charge, tokens: int) -> BudgetUsedUp:
+        """Return the error for a response that needed more than the output tokens which its budgets covered."""
+        budgets = ((one, rules) for one in charge.accounts if (rules := self.ledger.rules(one)) and rules.money)
+        _, account = min(((self.room(*one).left, one[0]) for one in budgets), default=(0, charge.accounts[0]))
         return self._used_up(
             account, charge, f"the response needs more than the {tokens:,} output tokens that were left"
         )
@@ -577,3 +628,8 @@ class LimitService:
             return BudgetUsedUp(message, run_id=name)
         flag = "" if scope == "model" else f"--{scope} "
         return BudgetUsedUp(f"{message}; to continue, {remedy}: meshnode models limit {flag}{name} --budget AMOUNT")
+
+
+def _is_of(runs: Collection[str], charge: Charge, account: str) -> bool:
+    """Return whether a request that waits for an account belongs to one of these runs, if any are given."""
+    return not runs or charge.run in runs or account in map(account_of_run, runs)

@@ -31,7 +31,7 @@ from bisect import bisect_left
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from itertools import accumulate, takewhile
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from consensus.machines.ledger import SILENT_MS, SLICE_MS, Given, Kind, Per, Rules, Take, Taken, Want
 from meshnode.models.limits.leases import WINDOWED, AccountLeases, BudgetLease, Charge
@@ -65,6 +65,14 @@ class CheckpointStore(Protocol):
     def drop(self, account: str) -> None:
         """Delete the records of an account whose limit was removed."""
         ...
+
+
+class BudgetUse(NamedTuple):
+    """What a node has spent from a budget, what its running requests have reserved, and their number."""
+
+    spent: int = 0
+    reserved: int = 0
+    running: int = 0
 
 
 class Shares:
@@ -130,10 +138,12 @@ class Shares:
                 return account
         return None
 
-    def spent(self, account: str, period: int) -> int:
-        """Return this node's spending from a budget, which the ledger may not have seen yet."""
+    def use_of(self, account: str, period: int) -> BudgetUse:
+        """Return this node's use of a budget, which the ledger may not have seen yet."""
         share = self._shares.get(account)
-        return 0 if share is None or period not in share.budgets else share.budgets[period].spent
+        if share is None or (budget := share.budgets.get(period)) is None:
+            return BudgetUse()
+        return BudgetUse(budget.spent, budget.reserved, share.running)
 
     def used_up(self, now_s: float, charge: Charge) -> str | None:
         """Return an account whose budget cannot cover the charge, according to a recent grant."""

@@ -19,15 +19,15 @@ from meshnode.models.translation.fields import unsupported
 
 STATE_PREFIX = "meshnode0state00"  # valid base64, like the values it stands in for
 ITEM_PREFIX = "rs_meshnode"
-_BUDGETS = {"none": 0, "minimal": 1024, "low": 1024, "medium": 8192, "high": 16384, "xhigh": 24576, "max": 24576}
+BUDGETS = {"none": 0, "minimal": 1024, "low": 1024, "medium": 8192, "high": 16384, "xhigh": 24576, "max": 24576}
 _UNSIGNED = re.compile(rb'"signature":\s*""')
 
 
 def budget_of(effort: str) -> int:
     """Convert a reasoning effort to a budget in tokens."""
-    if effort not in _BUDGETS:
-        raise unsupported("reasoning_effort", repr(effort), f"use one of {', '.join(_BUDGETS)}")
-    return _BUDGETS[effort]
+    if effort not in BUDGETS:
+        raise unsupported("reasoning_effort", repr(effort), f"use one of {', '.join(BUDGETS)}")
+    return BUDGETS[effort]
 
 
 def effort_of(thinking: Mapping[str, Any]) -> str | None:
@@ -36,7 +36,7 @@ def effort_of(thinking: Mapping[str, Any]) -> str | None:
         return "none"
     if (budget := thinking.get("budget_tokens")) is None:
         return None
-    return "low" if budget < 4096 else "medium" if budget < _BUDGETS["high"] else "high"
+    return "low" if budget < 4096 else "medium" if budget < BUDGETS["high"] else "high"
 
 
 def pack_state(state: Mapping[str, Any]) -> str:

@@ -458,15 +458,15 @@ async def test_a_childs_spending_is_not_reported_again_for_its_job(tmp_path: Pat
 
 async def test_evaluation_stops_at_its_budget_and_resumes_with_a_new_one(tmp_path: Path) -> None:
     async with Stub(chat_handler("hel", "lo")) as stub:
-        # Each row makes two requests of 11 tokens at 0.1 cents each; a request reserves 4096.
+        # Each row makes two requests of 11 tokens at 0.1 cents each; a request reserves at least 100.
         models = {"small": {"base": stub.base, "price_input": 1000, "price_output": 1000}}
         config = Config(port=0, http=False, models=models, workers=2, gossip_profile="local")
         rows = [{"question": str(number), "answer": "hello"} for number in range(20)]
         runs = f"sqlite:///{tmp_path}/runs.db"
         async with Node(config, app=load_app("tests.meshnode.models.programs:app")) as node:
             seen: list[Any] = []
-            with pytest.raises(BudgetUsedUp, match=r"the budget of run .* is used up .*\(4\.50 USD\)") as raised:
-                await node.evaluate("waits", rows, metric="exact", runs=runs, budget=4.5, on_progress=seen.append)
+            with pytest.raises(BudgetUsedUp, match=r"the budget of run .* is used up .*\(0\.30 USD\)") as raised:
+                await node.evaluate("waits", rows, metric="exact", runs=runs, budget=0.3, on_progress=seen.append)
             run = seen[-1].run
             assert raised.value.run_id == run
             done = len(stub.asked)

@@ -13,7 +13,7 @@ from meshnode.models.limits.request_profile import profile_of
 from meshnode.models.limits.reservations import Reservations
 from meshnode.models.limits.token_estimator import TokenEstimator
 from meshnode.models.middleware.single_flight import key_of
-from meshnode.models.request_types import Answer, Call, Usage, UsageDetails, with_changes
+from meshnode.models.request_types import Answer, Call, Usage, UsageDetails
 from meshnode.models.translation import anthropic_to_chat, chat_to_gemini, chat_to_responses
 from tests.meshnode.models.clock import run
 from tests.meshnode.models.limits.test_prices import usd
@@ -65,11 +65,6 @@ def test_a_more_expensive_request_reserves_more(fields):
     reservations = Reservations(price_of("gpt-6.1-sol", ModelSettings()), TokenEstimator("openai"))
     plain, dearer = (profile_of(call(max_tokens=1, user="x" * 999, **one)) for one in ({}, fields))
     assert reservations.estimate(dearer) > 1.8 * reservations.estimate(plain)
-
-
-def test_a_premium_tier_keeps_its_output_limit():
-    calls = (with_changes(call(service_tier=tier), is_job=True) for tier in ("default", "flex", "ultrafast"))
-    assert [one.may_lower_output for one in calls] == [True, True, False]
 
 
 def test_tiers_and_breakpoints_survive_translation():

@@ -1,0 +1,67 @@
+"""An ordinary `dspy.LM` gets the same lowered output limits as a request to the gateway."""
+
+import asyncio
+
+import anyio
+import dspy
+import pytest
+
+from consensus.machines.ledger import NANO
+from meshnode.integrations import dspy_metering, dspy_provider
+from meshnode.models.request_types import Origin
+from tests.meshnode.integrations.dspy.test_same_charge import meter_on
+from tests.meshnode.models.limits.test_ample_budget import LONGEST, set_budget, vendor  # noqa: F401
+from tests.meshnode.models.test_mesh import mesh
+from tests.support.waiting import until
+
+pytestmark = [pytest.mark.xdist_group("dspy"), pytest.mark.filterwarnings("ignore")]
+
+
+@pytest.fixture
+async def node(monkeypatch):
+    dspy_metering.install()
+    async with mesh({}) as (one,):
+        meter_on(one, monkeypatch)
+        monkeypatch.setattr(dspy_provider, "current_origin", lambda: Origin(run="r", program="p"))
+        yield one
+
+
+def lm_for(vendor, **options):  # noqa: F811
+    options = {"max_tokens": LONGEST, "model_type": "chat", "cache": False, "num_retries": 0} | options
+    return dspy.LM("openai/claude-sonnet-4-5", api_base=vendor.stub.base, api_key="made-up", **options)
+
+
+async def ask_all(lm, lengths, is_async):
+    calls = (lm.acall(f"{one}") if is_async else anyio.to_thread.run_sync(lm, f"{one}") for one in lengths)
+    return [int(text.split()[1]) for (text,) in await asyncio.gather(*calls)]
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+@pytest.mark.parametrize("engine", ["lm15", pytest.param("litellm", marks=pytest.mark.slow)])
+async def test_requests_run_together_and_a_cut_one_is_sent_again(node, vendor, engine, is_async):  # noqa: F811
+    lengths = [*[200] * 15, 40_000]
+    await set_budget([node], 2, "program p")
+    vendor.is_open.clear()
+    answers = asyncio.create_task(ask_all(lm_for(vendor, engine=engine), lengths, is_async))
+    await until(lambda: vendor.stub.in_flight == len(lengths), "all requests to be in flight")
+    vendor.is_open.set()
+    assert await answers == lengths
+    assert vendor.cut > 0
+    assert sum(one.money for one in node.models.spending.sums("run", 0)) == pytest.approx(vendor.usd * NANO)
+
+
+async def test_a_response_that_the_budget_cuts_is_an_error_and_is_not_cached(node, vendor):  # noqa: F811
+    lm = lm_for(vendor, cache=True)
+    await set_budget([node], 0.1, "program p")
+    with pytest.raises(dspy.LMBillingError, match="output tokens that were left"):
+        await lm.acall("9000")
+    assert vendor.usd <= 0.1
+    await set_budget([node], 0.5, "program p")
+    assert await lm.acall("9000") == await lm.acall("9000") == ["has 9000 tokens"]
+    assert len(vendor.stub.asked) == 2
+
+
+async def test_a_request_goes_without_a_limit_if_the_server_rejects_the_added_one(node, vendor):  # noqa: F811
+    vendor.largest_limit = 100
+    await set_budget([node], 2, "program p")
+    assert await ask_all(lm_for(vendor, max_tokens=None), [200] * 8, is_async=True) == [200] * 8

@@ -1,0 +1,229 @@
+"""An ample budget changes nothing, and a tight one is never exceeded, whatever output limit the requests ask for."""
+
+import asyncio
+import json
+import random
+import re
+
+import pytest
+
+from consensus.machines.ledger import NANO, Rules
+from meshnode.models.limits.output_sizing import MAX_SENDS
+from meshnode.models.request_types import Call, Origin
+from tests.meshnode.models.stub import Stub, chunk, completion, events, whole
+from tests.meshnode.models.test_mesh import mesh
+from tests.support.waiting import until
+
+LONGEST, PROMPT_TOKENS = 64_000, 10
+INPUT_USD, OUTPUT_USD = 3e-6, 15e-6
+
+
+def limit_of(body):
+    return body.get("max_tokens") or body.get("max_completion_tokens")
+
+
+class Vendor:
+    """Answers with as many tokens as a prompt names, up to the request's limit. It responds only while `is_open`."""
+
+    def __init__(self):
+        self.usd, self.cut, self.largest_limit = 0.0, 0, LONGEST
+        self.is_open = asyncio.Event()
+        self.is_open.set()
+        self.stub = Stub(self._respond)
+
+    @property
+    def models(self):
+        return {"gpt": {"base": self.stub.base, "price_input": 3, "price_output": 15, "parallel": 200}}
+
+    @property
+    def limits(self):
+        return [limit_of(one.json) for one in self.stub.asked]
+
+    async def _respond(self, request, write):
+        body = request.json
+        if (limit := limit_of(body)) is not None and limit > self.largest_limit:
+            return await whole(400, {"error": {"message": "max_tokens is too large"}})(request, write)
+        needed = int(body["messages"][0]["content"].split()[0])
+        tokens = min(needed, limit or needed)
+        self.usd += PROMPT_TOKENS * INPUT_USD + tokens * OUTPUT_USD
+        self.cut += tokens < needed
+        await self.is_open.wait()
+        text, usage = f"has {tokens} tokens", {"prompt_tokens": PROMPT_TOKENS, "completion_tokens": tokens}
+        end = {"index": 0, "finish_reason": "stop" if tokens == needed else "length"}
+        if body.get("stream"):
+            last = chunk(choices=[{**end, "delta": {}}], usage=usage)
+            return await events(chunk(text), last, "[DONE]")(request, write)
+        return await completion("", choices=[{**end, "message": {"role": "assistant", "content": text}}], usage=usage)(
+            request, write
+        )
+
+
+@pytest.fixture
+async def vendor():
+    one = Vendor()
+    async with one.stub:
+        yield one
+
+
+def cost(lengths):
+    return sum(PROMPT_TOKENS * INPUT_USD + tokens * OUTPUT_USD for tokens in lengths)
+
+
+async def set_budget(nodes, usd, account="model gpt"):
+    await nodes[0].models.limits.set(account, Rules(money=int(usd * NANO)))
+    await until(
+        lambda: all((node.models.limits.ledger.rules(account) or Rules()).money == int(usd * NANO) for node in nodes)
+    )
+
+
+async def ask(node, needed, *, run="r", **fields):
+    """Return the length of the answer, or else the response's body."""
+    body = {"model": "gpt", "messages": [{"role": "user", "content": f"{needed} {random.random()}"}]}
+    body |= {name: value for name, value in ({"max_tokens": LONGEST} | fields).items() if value is not None}
+    call = Call("gpt", "chat", json.dumps(body).encode(), stream=bool(fields.get("stream")), origin=Origin(run=run))
+    text = (await (await node.models.ask(call)).read()).decode()
+    return int(found[1]) if (found := re.search(r"has (\d+) tokens", text)) else text
+
+
+@pytest.mark.parametrize(
+    ("hosts", "threads", "fields"),
+    [
+        (1, 32, {}),
+        (1, 32, {"stream": True}),
+        (1, 32, {"run": ""}),
+        (1, 32, {"run": "", "stream": True}),
+        (1, 32, {"max_tokens": None}),
+        (1, 32, {"max_tokens": 16_000}),
+        (1, 32, {"service_tier": "flex"}),
+        (1, 100, {}),
+        (3, 32, {}),
+    ],
+)
+async def test_all_requests_run_together_and_nothing_is_paid_twice(vendor, hosts, threads, fields):
+    lengths = [4000, 200, 200] * 3 + [200] * (threads - 9)
+    async with mesh(*[vendor.models] * hosts) as nodes:
+        await set_budget(nodes, 20 * cost(lengths))
+        vendor.is_open.clear()
+        answers = asyncio.gather(*(ask(nodes[at % hosts], one, **fields) for at, one in enumerate(lengths)))
+        await until(lambda: vendor.stub.in_flight == threads, "all requests to be in flight")
+        vendor.is_open.set()
+        assert await answers == lengths
+    assert vendor.usd == pytest.approx(cost(lengths))
+
+
+@pytest.mark.parametrize("stream", [False, True])
+async def test_serial_requests_keep_their_limit_while_it_fits(vendor, stream):
+    async with mesh(vendor.models) as nodes:
+        await set_budget(nodes, 1.5)
+        assert [await ask(nodes[0], 9000, stream=stream) for _ in range(3)] == [9000] * 3
+    assert vendor.limits == [LONGEST] * 3
+
+
+async def test_a_few_streams_outside_runs_are_not_held_back(vendor):
+    async with mesh(vendor.models) as nodes:
+        await set_budget(nodes, 5)
+        assert await asyncio.gather(*(ask(nodes[0], 200, run="", stream=True) for _ in range(3))) == [200] * 3
+    assert vendor.limits == [LONGEST] * 3
+
+
+@pytest.mark.parametrize("stream", [False, True])
+async def test_a_cut_response_is_sent_again_and_its_cost_is_reported(vendor, stream):
+    lengths = [*[200] * 8, 40_000]
+    async with mesh(vendor.models) as nodes:
+        await set_budget(nodes, 2)
+        assert await asyncio.gather(*(ask(nodes[0], one, stream=stream) for one in lengths)) == lengths
+        assert sum(one.money for one in nodes[0].models.spending.sums("run", 0)) == pytest.approx(vendor.usd * NANO)
+    assert 0 < vendor.cut < MAX_SENDS
+
+
+@pytest.mark.sweep
+@pytest.mark.parametrize("seed", range(12))
+async def test_no_budget_is_exceeded_and_no_answer_is_incomplete(vendor, seed):
+    rng = random.Random(seed)
+    lengths = [int(rng.lognormvariate(rng.choice((4, 6, 8)), 1)) % 50_000 + 1 for _ in range(60)]
+    budget, threads = cost(lengths) * (0.5, 1.1, 3)[seed % 3], asyncio.Semaphore(rng.choice((1, 8, 60)))
+
+    async def in_thread(node, needed):
+        async with threads:
+            return await ask(node, needed, stream=rng.random() < 0.5)
+
+    async with mesh(*[vendor.models] * (1 + seed % 2)) as nodes:
+        await set_budget(nodes, budget)
+        answers = await asyncio.gather(*(in_thread(rng.choice(nodes), one) for one in lengths))
+    assert vendor.usd <= budget
+    for answer, needed in zip(answers, lengths, strict=True):
+        assert answer == needed or (budget < 3 * cost(lengths) and "is used up" in str(answer))
+
+
+async def test_a_limit_below_what_recent_responses_needed_is_not_paid_for(vendor):
+    async with mesh(vendor.models) as nodes:
+        await set_budget(nodes, cost([200]) * 5.8)
+        answers = [await ask(nodes[0], 200) for _ in range(6)]
+        assert answers[:5] == [200] * 5
+        assert "is used up" in answers[5]
+        assert vendor.cut == 0
+        assert await ask(nodes[0], 20, run="another") == 20, "its own responses may be shorter"
+
+
+async def test_a_delay_is_reported_with_a_budget_that_ends_it(vendor):
+    async with mesh(vendor.models) as nodes:
+        limits = nodes[0].models.limits
+        await set_budget(nodes, 0.1)
+        vendor.is_open.clear()
+        answers = asyncio.gather(*(ask(nodes[0], 200) for _ in range(32)))
+        await until(lambda: 0 < vendor.stub.in_flight == 32 - sum(limits.waiting(only_budgets=True).values()))
+        (reason,) = limits.waiting(["r"], only_budgets=True)
+        assert limits.waiting(["another"]) == {}
+        await set_budget(nodes, float(re.search(r"a budget of ([\d.]+) USD would", reason)[1]))
+        await until(lambda: vendor.stub.in_flight == 32, "all requests to be in flight")
+        vendor.is_open.set()
+        assert await answers == [200] * 32
+
+
+async def test_a_delay_of_requests_of_unknown_cost_is_reported_too(vendor):
+    async with mesh(vendor.models) as nodes:
+        limits = nodes[0].models.limits
+        await set_budget(nodes, 5)
+        vendor.is_open.clear()
+        answers = asyncio.gather(*(ask(nodes[0], 200, web_search_options={}) for _ in range(8)))
+        await until(lambda: vendor.stub.in_flight == 1 and sum(limits.waiting().values()) == 7)
+        (reason,) = limits.waiting(only_budgets=True)
+        vendor.is_open.set()
+        assert await answers == [200] * 8
+        assert vendor.limits == [LONGEST] * 8, "a second send would search again"
+        await set_budget(nodes, float(re.search(r"a budget of ([\d.]+) USD would", reason)[1]))
+        vendor.is_open.clear()
+        answers = asyncio.gather(*(ask(nodes[0], 200, web_search_options={}) for _ in range(8)))
+        await until(lambda: vendor.stub.in_flight == 8, "all requests to be in flight")
+        vendor.is_open.set()
+        await answers
+
+
+async def test_a_request_goes_without_a_limit_if_the_server_rejects_the_added_one(vendor):
+    vendor.largest_limit = 100
+    async with mesh(vendor.models) as nodes:
+        await set_budget(nodes, 2)
+        assert await asyncio.gather(*(ask(nodes[0], 200, max_tokens=None) for _ in range(8))) == [200] * 8
+    assert vendor.usd == pytest.approx(cost([200] * 8))
+
+
+@pytest.mark.parametrize(
+    ("fields", "least"),
+    [
+        ({"thinking": {"type": "enabled", "budget_tokens": 9000}}, 9000 + 2000),
+        ({"reasoning_effort": "medium"}, 2 * 8192),
+    ],
+)
+async def test_a_lowered_limit_leaves_claude_its_thinking(vendor, fields, least):
+    async with mesh({"gpt": vendor.models["gpt"] | {"model": "claude-sonnet-4-5"}}) as nodes:
+        await set_budget(nodes, 2)
+        await asyncio.gather(*(ask(nodes[0], 200, **fields) for _ in range(4)))
+    assert least < min(vendor.limits) < LONGEST
+
+
+@pytest.mark.parametrize("fields", [{"service_tier": "ultrafast"}, {"run": ""}])
+async def test_a_premium_tier_and_a_client_outside_runs_do_not_get_the_last_of_a_budget(vendor, fields):
+    async with mesh(vendor.models) as nodes:
+        await set_budget(nodes, 0.5)
+        assert "it might cost" in await ask(nodes[0], 200, **fields)
+        assert await ask(nodes[0], 200) == 200
