@@ -17,6 +17,7 @@ from meshnode.models.responses.verdicts import VERDICT
 from meshnode.programs.tasks.run_context import split_payer
 
 RUN_HEADER = "x-meshnode-run"
+BUDGETED_HEADER = "x-meshnode-run-budgeted"  # present if that run has a budget of its own
 
 
 class JobRelay:
@@ -45,6 +46,9 @@ class JobRelay:
     async def _post(self, call: Call, received: dict[str, str], changes: Mapping[str, Any]) -> UpstreamResponse:
         run = call.origin.inner_run or split_payer(call.origin.run)[1] or call.origin.run
         headers = {**call.headers, RUN_HEADER: "" if run == self._run_id else run}
+        origin = call.origin
+        if origin.inner_has_budget if origin.inner_run else origin.has_budget or split_payer(origin.run)[1]:
+            headers[BUDGETED_HEADER] = "1"
         headers["cache-control"] = "no-cache" if call.reuse is False else call.cache_control
         reply = await self._server.post(
             PATHS[call.form], encode({**call.fields, "model": call.model, **changes}), headers

@@ -72,6 +72,7 @@ class Origin(msgspec.Struct, array_like=True, frozen=True):
     trace: the caller's traceparent. mark: identifies the calling task on its node
     (`meshnode.programs.tasks.abandoned`). inner_run: a run that the job `run` has started; its budget applies too.
     has_budget: `run` is attached and was started with a budget, so it has ended if its account is gone.
+    inner_has_budget: the same for `inner_run`.
     """
 
     node: str = ""
@@ -82,6 +83,7 @@ class Origin(msgspec.Struct, array_like=True, frozen=True):
     mark: str = ""
     inner_run: str = ""
     has_budget: bool = False
+    inner_has_budget: bool = False
 
 
 class Call(msgspec.Struct, array_like=True, frozen=True, dict=True):

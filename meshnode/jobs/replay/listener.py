@@ -39,6 +39,7 @@ from meshnode.jobs.startup._meshnode_redirect import (
 )
 from meshnode.models.gateway_address import GatewayAddress
 from meshnode.models.http_client.client_settings import ClientSettings
+from meshnode.models.job_relay import BUDGETED_HEADER
 from meshnode.models.json_bodies import encode, fields_of
 from meshnode.models.request_types import Answer, Call, Form, Origin, with_changes
 from meshnode.models.service import Models
@@ -240,4 +241,6 @@ class Listener:
         client = _client.get()
         client.is_routed = True
         inner_run = client.headers.get(RUN_HEADER.encode(), b"")[:100].decode("latin-1")
-        return self._respond(with_changes(call, origin=Origin(trace=call.origin.trace, inner_run=inner_run)), client)
+        has_budget = BUDGETED_HEADER.encode() in client.headers
+        origin = Origin(trace=call.origin.trace, inner_run=inner_run, inner_has_budget=has_budget)
+        return self._respond(with_changes(call, origin=origin), client)

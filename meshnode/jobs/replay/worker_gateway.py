@@ -30,7 +30,7 @@ from meshnode.jobs.replay.shared_attempt import READ_BYTES, AppendOutput, JoinAt
 from meshnode.jobs.startup._meshnode_redirect import CHECK_HEADER, GATEWAY_VARIABLE, TARGET_HEADER
 from meshnode.mesh import Mesh
 from meshnode.models.gateway_address import past_proxies
-from meshnode.models.job_relay import RUN_HEADER, JobRelay
+from meshnode.models.job_relay import BUDGETED_HEADER, RUN_HEADER, JobRelay
 from meshnode.models.request_types import Backend
 from meshnode.models.service import Models
 from meshnode.programs.tasks.observation import uncached_runs
@@ -133,8 +133,12 @@ class WorkerGateway:
 
     async def _forward(self, raw: bytes, headers: dict[bytes, bytes], writer: asyncio.StreamWriter) -> None:
         added = b"\r\nconnection: close" + b"\r\ncache-control: no-cache" * (self._run_id in uncached_runs)
-        if RUN_HEADER.encode() not in headers and len(set(self._tasks)) == 1:  # a plain client does not name its run
+        run = headers.get(RUN_HEADER.encode())
+        if run is None and len(set(self._tasks)) == 1:  # a plain client does not name its run
+            run = self._tasks[0].encode()
             added += f"\r\n{RUN_HEADER}: {self._tasks[0]}".encode()
+        if run and run.decode("latin-1") in self._tasks:  # a payer names an inner run only if it has a budget
+            added += f"\r\n{BUDGETED_HEADER}: 1".encode()
         with closing(writer), suppress(OSError, ValueError):  # the client is gone, or the attempt has ended
             try:
                 if headers.get(CHECK_HEADER.encode()) == b"own":  # only this host can see its workers' servers

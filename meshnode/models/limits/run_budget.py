@@ -51,13 +51,8 @@ def with_payer(call: Call, node_id: str) -> Call:
     """Return a request from one of a node's processes, with the accounts that its payer stands for."""
     run, inner_run = split_payer(call.origin.run)
     if inner_run:
-        call = with_changes(call, origin=replace(call.origin, run=run, inner_run=inner_run))
+        call = with_changes(call, origin=replace(call.origin, run=run, inner_run=inner_run, inner_has_budget=True))
     return with_changes(call, origin=replace(call.origin, has_budget=True)) if (node_id, run) in budgeted_runs else call
-
-
-def has_ended(mesh: Mesh, origin: Origin) -> bool:
-    """Return whether `inactive_run` finds a run."""
-    return bool(inactive_run(mesh.state.machine, origin))
 
 
 def inactive_run(machine: Machine, origin: Origin) -> str:
@@ -67,6 +62,8 @@ def inactive_run(machine: Machine, origin: Origin) -> str:
         return origin.run
     if record is None and origin.has_budget and not machine.ledger.budget(account_of_run(origin.run)):
         return origin.run
+    if origin.inner_run and origin.inner_has_budget and not machine.ledger.budget(account_of_run(origin.inner_run)):
+        return origin.inner_run
     return machine.run_accounts.unfunded(origin.run)
 
 

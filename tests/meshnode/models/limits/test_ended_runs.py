@@ -83,6 +83,10 @@ async def test_what_an_attached_run_leaves_behind_spends_nothing_until_it_is_res
         result = await worker.evaluate("qa", [{"answer": "yes"}], budget_usd=1, keep=True)
         await nodes["host"].mesh.state.barrier("linearizable")
         assert (await worker.models.ask(call(result.run))).status == 402
+        async with within_budget(worker.mesh, "inner", 1.0):
+            assert (await worker.models.ask(call(f"{SWEEP}.1/inner"))).status == 200
+        await nodes["host"].mesh.state.barrier("linearizable")
+        assert (await worker.models.ask(call(f"{SWEEP}.1/inner"))).status == 402
         # A node learns of the budget from a task.
         async with within_budget(nodes["host"].mesh, "remote", 1.0):
             await nodes["host"].mesh.request("worker", RunTask("qa", b"\x80", run_id="remote"))
