@@ -20,6 +20,7 @@ from meshnode.models.limits.prices import cost_of
 from meshnode.models.limits.request_profile import profile_of
 from meshnode.models.node_services import NodeServices
 from meshnode.models.request_types import Call
+from meshnode.models.responses.token_usage import usage_in
 from tests.meshnode.models.stub import Stub, chunk, events, whole
 from tests.meshnode.models.test_mesh import mesh
 
@@ -191,3 +192,13 @@ async def test_the_reservation_is_for_the_request_as_sent(name: str, monkeypatch
     assert reserved.text_bytes == pytest.approx(sent.text_bytes, abs=100)
     reserved.text_bytes = sent.text_bytes
     assert reserved == sent
+
+
+@pytest.mark.parametrize("prices", [{}, {"price_input": 1, "price_output": 2}])
+async def test_a_node_without_the_endpoint_derives_the_same_cost(prices: dict[str, float]) -> None:
+    """A job's clients price the responses of its gateway in this way, which may be replayed."""
+    body, _ = chat({"prompt_tokens_details": {"cached_tokens": 800}}, **PRIORITY)
+    async with Stub(whole(200, body)) as stub, mesh({"gpt-4o": {"base": stub.base, **prices}}, {}) as (_, client):
+        response = await client.models.ask(Call("gpt-4o", "chat", b'{"messages": []}'))
+        derived = client.models.known_price_of("gpt-4o", usage_in(response.body))
+    assert derived == pytest.approx(response.usage.money / 1e9)
