@@ -32,6 +32,7 @@ ALL: dict[str, tuple[list[str], str]] = {
     "batch": (["--rows=480", "--rounds=1", "--scale-rows=20000"], "detached runs: overhead, failover and scale"),
     "jobs": (["--rounds=1", "--metric-calls=200", "--responses=10000"], "jobs: start, overhead, replay and failover"),
     "jobs.economy": (["--examples=20"], "simulated bills of DSPy scripts with and without economy mode"),
+    "budgets": (["exec"], "time and bill of 32 concurrent requests with and without an ample budget"),
     "promotion": (["5"], "time until five nodes under load serve a promotion vs. a variable"),
     "relay": (["1"], "an outbound-only worker vs. a directly connected one"),
     "rescoring": (["10000"], "rescoring a stored run vs. a script over JSON Lines"),

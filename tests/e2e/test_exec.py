@@ -41,6 +41,8 @@ class Vendor(http.server.BaseHTTPRequestHandler):
     def do_POST(self):
         request = json.loads(self.rfile.read(int(self.headers["content-length"])))
         self.server.keys.append(self.headers["authorization"])
+        if "slowly" in str(request):
+            self.server.may_respond.wait()
         if "reject" in str(request):
             self.respond(
                 429 if "busy" in str(request) else 401, {"error": {"message": self.headers["authorization"][7:]}}
@@ -96,7 +98,7 @@ class User:
 @pytest.fixture
 def user(tmp_path):
     with http.server.ThreadingHTTPServer(("127.0.0.1", 0), Vendor) as vendor:
-        vendor.keys = []
+        vendor.keys, vendor.may_respond = [], threading.Event()
         threading.Thread(target=vendor.serve_forever, daemon=True).start()
         yield User(tmp_path, vendor)
         vendor.shutdown()
@@ -120,7 +122,7 @@ sys.exit(7)
 @pytest.mark.slow
 def test_a_command_stops_at_its_budget_and_the_printed_one_continues_it(user):
     user.script("print([ask(str(number)) for number in range(5)])")
-    stopped = user.run("meshnode exec --budget-usd 0.00302 -- python script.py")
+    stopped = user.run("meshnode exec --budget-usd 0.0034 -- python script.py")
     assert (stopped.returncode, stopped.stdout, len(user.vendor.keys)) == (1, "", 3)
     done = user.run(stopped.stderr.splitlines()[-1])
     assert (done.returncode, done.stdout) == (0, f"{[f'answer {number}' for number in range(1, 6)]}\n")
@@ -281,6 +283,17 @@ except KeyboardInterrupt:
         os.write(ours, typed)
     assert process.wait(60) == 0
     os.close(ours), os.close(theirs)
+
+
+@pytest.mark.slow
+def test_a_delay_by_the_budget_is_announced_while_it_lasts(user):
+    user.script("import concurrent.futures as f; print(len(list(f.ThreadPoolExecutor(3).map(ask, ['slowly'] * 3))))")
+    process = user.start("meshnode exec --budget-usd 0.0035 -- python script.py")
+    notice = process.stderr.readline()
+    user.vendor.may_respond.set()
+    assert notice.startswith("meshnode: waiting for the limit of run")
+    assert notice.endswith("USD would let them all run now\n")
+    assert process.communicate(timeout=60)[0] == "3\n"
 
 
 @pytest.mark.slow

@@ -5,7 +5,7 @@ import json
 
 import pytest
 
-from meshnode.errors import BudgetUsedUp
+from meshnode.errors import BudgetUsedUp, Unreachable
 from meshnode.evaluation.spending import spent_on
 from meshnode.models.limits.output_limit import is_cut_short, least_output, with_output_limit
 from meshnode.models.limits.request_profile import profile_of
@@ -13,10 +13,11 @@ from meshnode.models.limits.run_budget import budget_limit
 from meshnode.models.limits.set_limit import commit_limit
 from meshnode.models.request_types import Answer, Call
 from tests.meshnode.jobs.replay.conftest import RUN, chat
-from tests.meshnode.jobs.replay.test_attempt_gateway import stop
+from tests.meshnode.jobs.replay.test_attempt_gateway import gated, stop
 from tests.meshnode.jobs.replay.test_named_servers import HELLO
 from tests.meshnode.jobs.replay.vendors import post
 from tests.meshnode.models.stub import USAGE, chat_handler, chunk, completion, events
+from tests.support.waiting import until
 
 CUT = [{"index": 0, "finish_reason": "length", "message": {"content": "half"}, "delta": {}}]
 
@@ -95,3 +96,16 @@ async def test_a_named_url_gets_a_lower_limit_unless_the_request_is_signed(job):
         assert isinstance(await gateway.interrupted(), BudgetUsedUp)
         await stop(signed)
     assert [4000 < one.json["max_tokens"] < 5000 for one in job.server.asked] == [True]
+
+
+async def test_a_client_that_times_out_while_the_budget_delays_it_interrupts_the_job(job):
+    await commit_limit(job.node.mesh.state, budget_limit(RUN, 1))
+    job.server.answer_by(gated(gate := asyncio.Event()))
+    async with job.attempt() as gateway:
+        requests = [asyncio.create_task(chat(gateway, str(n), max_tokens=64_000)) for n in range(2)]
+        await until(lambda: gateway.delay, "the delay to be reported")
+        assert "a budget of" in gateway.delay
+        for request in requests:
+            await stop(request)
+        assert isinstance(await gateway.interrupted(), Unreachable)
+        gate.set()
