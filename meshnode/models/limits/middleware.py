@@ -328,8 +328,8 @@ class _LimitedBackend:
                 with clock_stopped(call.origin.mark):
                     waiting = self._wait(flow, admission, () if is_reserved else budgets)
                     await (waiting if call.may_wait else _briefly(waiting))
-                if call.origin.run:  # its end removes the budget that it may have waited for
-                    await self._limits.require_active(call.origin)
+            if call.origin.run:  # an end since the first check has closed its account, which then limits nothing
+                await self._limits.require_active(call.origin)
         except BaseException:
             self._release(admission)
             raise
