@@ -125,6 +125,19 @@ async def test_members_share_one_budget_and_a_reuse_pays_only_for_new_ones(lab, 
     assert node.mesh.state.machine.format <= accounts_format
 
 
+async def test_a_sweeps_account_opens_with_its_first_member_and_closes_with_its_last(lab):
+    node = await lab.start("a")
+    ledger = node.mesh.state.machine.ledger
+    for _ in range(2):  # the first sweep raises the state format
+        sweep = await submit(lab, node, GATED, {"n": [1, 2]}, budget_usd=1)
+        for job in sweep.jobs:
+            assert [name for name, _ in ledger] == [account_of_run(sweep.id)]
+            await job.cancel()
+        assert (len(ledger), (await sweep.progress()).budget) == (0, 1)
+        await sweep.delete()
+        assert not ledger.closed
+
+
 @pytest.mark.parametrize("accounts_format", [6], indirect=True)
 async def test_a_sweep_keeps_its_budget_during_a_slow_upload(lab, accounts_format, monkeypatch):
     monkeypatch.setattr(earlier_formats, "BUDGET_KEPT_S", 0.05)
