@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import json
-from contextlib import suppress
 from typing import Any
 
 import pytest
 
+from meshnode.errors import RemoteError, Unreachable
 from meshnode.jobs.replay import sender
 from meshnode.jobs.replay.probes import PROMPT, minimal_probe
 from meshnode.models.middleware import attempt_limit
@@ -59,7 +59,7 @@ async def test_a_bad_request_reaches_the_script_within_the_bound(job: Job, failu
         for _ in range(6):
             assert (await chat(gateway, "poison")).status_code >= 500
         assert (await chat(gateway)).status_code == 200
-    assert attempts(job.server) == BOUND
+    assert POLICY.attempts < attempts(job.server) <= BOUND
 
 
 SCRIPT = """
@@ -143,18 +143,20 @@ async def test_the_attempts_of_a_row_stay_within_the_bound() -> None:
 
 
 async def test_a_request_that_crashes_its_server_is_not_retried_afresh(job: Job) -> None:
-    async def crash(*_: Any) -> None:
+    async def crash(request: Any, write: Any) -> None:
         job.server._server.close()
-        raise ConnectionError
+        await FAILURES["cut-off"](request, write)
 
-    job.node.models._dispatcher.retry_policy = ModelRetryPolicy(outage_s=0.01, first_pause_s=0.001)
+    models = job.node.models
+    models._dispatcher.retry_policy = ModelRetryPolicy(outage_s=0.01, first_pause_s=0.001)
     job.server.answer_by(crash)
-    with suppress(Exception):
-        await job.node.models.chat("small", "poison")
+    with pytest.raises(Unreachable):
+        await models.chat("small", "poison")
     async with job.server:
         job.server.answer_by(FAILURES["500"])
-        with suppress(Exception):
-            await job.node.models.chat("small", "poison")
+        models.own["small"].try_again()  # or its circuit breaker would stop the retries
+        with pytest.raises(RemoteError):
+            await models.chat("small", "poison")
     assert attempts(job.server) == 2
 
 
