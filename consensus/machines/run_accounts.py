@@ -87,11 +87,11 @@ class RunAccounts:
         if sweep and budget and not self._ledger.budget(account_of_run(sweep)):
             self._set_budget(sweep, _nano(budget))
         for name in chain:
-            self._update(name, keeps_lower=name != run_id)
+            self._update(name, keeps_manual=name != run_id)
         return before != [self._ledger.rules(account_of_run(name)) for name in chain]
 
     def limit(self, command: Limit) -> Limited | Refusal:
-        """Apply a valid Limit to a managed account. It can neither remove a budget nor exceed that of a record."""
+        """Apply a valid Limit to a managed account. It cannot remove a budget, and lasts until the run's next command."""
         name = command.account.removeprefix(_PREFIX)
         record = self._runs.get(name)
         has_budget = self._ledger.budget(command.account) if record is None else record.budget
@@ -99,7 +99,7 @@ class RunAccounts:
             remedy = f"change it with `meshnode runs resume {name} --budget-usd USD`"
             return refuse(command.account, "limit", f"a run keeps its budget for its whole life; {remedy}").refusal
         self._ledger.set_limit(command)
-        self._update(name, keeps_lower=True)
+        self._update(name, keeps_manual=True)
         account = self._ledger.find(command.account)
         return Limited(NONE if account is None else account.rules)
 
@@ -107,7 +107,7 @@ class RunAccounts:
         """Bring the accounts of an earlier state format into line with the records. Return whether there are any."""
         names = [account.removeprefix(_PREFIX) for account, _ in self._ledger if self.manages(account)]
         for name in sorted({*names, *(one for run in self._runs.unfinished() for one in self._chain(run.run_id))}):
-            self._update(name, keeps_lower=True)
+            self._update(name, keeps_manual=True)
         return bool(names or self.earlier)
 
     def dump(self) -> bytes:
@@ -121,8 +121,8 @@ class RunAccounts:
     def _chain(self, run_id: str) -> list[str]:
         return [run_id, *self._runs.charged_with(run_id)]
 
-    def _update(self, name: str, *, keeps_lower: bool) -> None:
-        """Open, close or forget one account. keeps_lower: do not undo a limit below the budget that a user has set."""
+    def _update(self, name: str, *, keeps_manual: bool) -> None:
+        """Open, close or forget one account. keeps_manual: do not undo a limit that a user has set by hand."""
         account, record = account_of_run(name), self._runs.get(name)
         money = self._ledger.budget(account)
         has_budget = record is not None and record.budget is not None
@@ -140,9 +140,11 @@ class RunAccounts:
                 self.earlier.setdefault(name, 0)
             elif record.status == "done" and money > EXHAUSTED:  # an earlier release's owner has set this limit
                 self.earlier.setdefault(name, max(0, budget - money))
-            if name in self.earlier:
+            if keeps_manual and money > budget:
+                pass  # no owner of any release sets such a limit
+            elif name in self.earlier:
                 left = max(EXHAUSTED, budget - self.earlier[name])
-                self._set_budget(name, min(left, money) if keeps_lower and money else left)
+                self._set_budget(name, min(left, money) if keeps_manual and money else left)
             elif money > budget:
                 self._set_budget(name, budget)
         if is_needed:

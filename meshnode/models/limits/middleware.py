@@ -170,9 +170,11 @@ class _LimitedBackend:
                 return self._unknown_price_error(call)
             except InvalidInput as error:
                 return limit_error(str(error))
-            if admission is None or admission.lowered_to is None:
+            if admission and call.origin.run and self._limits.has_missed_budget(admission.charge, accounts_of(call)):
+                self._release(admission)
+            elif admission is None or admission.lowered_to is None:
                 break
-            if (response := await self._send_lowered(call, admission, admission.lowered_to)) is not None:
+            elif (response := await self._send_lowered(call, admission, admission.lowered_to)) is not None:
                 return response
         request = self._send(call, admission)
         if not self._is_paid:  # aborting it frees its server, and there is no cost to learn

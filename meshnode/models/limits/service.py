@@ -263,6 +263,12 @@ class LimitService:
                 raise BudgetUsedUp(f"the budget of run {run} is not open yet; resume run {origin.run}", run_id=run)
             await asyncio.sleep(OPENING_POLL_S)  # the job above it has just got its first budget, and is restarting
 
+    def has_missed_budget(self, charge: Charge, accounts: Sequence[str]) -> bool:
+        """Return whether a run's account has opened since an admitted request was checked against these accounts."""
+        reserved = {one.account for one, lease in zip(charge.entered or (), charge.budgets, strict=False) if lease}
+        of_runs = (one for one in with_jobs_above(self._mesh, accounts) if one.startswith(account_of_run("")))
+        return any(one not in reserved and (self.ledger.rules(one) or NONE).money for one in of_runs)
+
     def may_limit(self, accounts: Sequence[str]) -> bool:
         """Return whether this node knows of a limit, committed or not, that may apply to these accounts."""
         ledger, accounts = self.ledger, with_jobs_above(self._mesh, accounts)

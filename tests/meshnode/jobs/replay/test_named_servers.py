@@ -241,7 +241,7 @@ async def test_errors_reach_the_script_as_sent_until_the_server_has_worked_once(
 
 
 async def test_the_budget_of_a_run_inside_the_job_reaches_the_script(job: Job) -> None:
-    await commit_limit(job.node.mesh.state, budget_limit("inner", 0.001))
+    await commit_limit(job.node.mesh.state, budget_limit("inner", 0.0001))
     async with job.attempt() as gateway:
         url = f"{job.server.base}/chat/completions"
         assert (await post(gateway, url, HELLO, {"x-meshnode-run": "inner"})).status_code == 402

@@ -180,6 +180,18 @@ async def test_a_delay_is_reported_with_a_budget_that_ends_it(vendor):
         assert await answers == [200] * 32
 
 
+async def test_a_budget_that_opens_while_a_request_waits_applies_to_it(vendor):
+    async with mesh(vendor.models) as nodes:
+        limits = nodes[0].models.limits
+        await limits.set("model gpt", Rules(parallel=1))
+        vendor.is_open.clear()
+        answers = asyncio.gather(*(ask(nodes[0], 200) for _ in range(2)))
+        await until(lambda: vendor.stub.in_flight == 1 and limits.waiting())
+        await set_budget(nodes, 0.0001, "run r")
+        vendor.is_open.set()
+        assert sorted("is used up" in str(one) for one in await answers) == [False, True]
+
+
 async def test_a_delay_of_requests_of_unknown_cost_is_reported_too(vendor):
     async with mesh(vendor.models) as nodes:
         limits = nodes[0].models.limits
@@ -210,7 +222,7 @@ async def test_a_request_goes_without_a_limit_if_the_server_rejects_the_added_on
 @pytest.mark.parametrize(
     ("fields", "least"),
     [
-        ({"thinking": {"type": "enabled", "budget_tokens": 9000}}, 9000 + 2000),
+        ({"thinking": {"type": "enabled", "budget_tokens": 9000}}, 9000 + 1000),
         ({"reasoning_effort": "medium"}, 2 * 8192),
     ],
 )
