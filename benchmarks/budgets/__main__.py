@@ -64,7 +64,7 @@ async def evaluate(way, client, folder, _options, is_streamed, budget):
     program = "direct" if way == "dspy" else "streamed" if is_streamed else "whole"
     began = time.monotonic()
     result = await client.evaluate(program, folder / "rows.jsonl", metric="exact", budget=budget)
-    assert result.score == 1, result.results[0]
+    assert all(row.score == 1 for row in result.results), "an answer is incomplete"
     return time.monotonic() - began
 
 

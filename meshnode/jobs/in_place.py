@@ -25,6 +25,7 @@ from meshnode.jobs.replay.attempt_gateway import AttemptGateway, open_attempt_ga
 from meshnode.jobs.startup._meshnode_evaluations import FILE as EVALUATIONS_VARIABLE
 from meshnode.jobs.unseen_connections import UnseenConnections
 from meshnode.jobs.workspace import FOLDER_VARIABLE, JOB_VARIABLE, SEED_VARIABLE, STARTUP
+from meshnode.models.limits.price_list import find_listed
 from meshnode.shipping.dotenv_files import defined_names, is_dotenv
 
 FOLDER_SETTING = "folder"  # of the run: where its command ran
@@ -72,6 +73,8 @@ class InPlaceExecution(Execution):
             stack.callback(asyncio.create_task(self._watch(gateway, unseen)).cancel)
             stack.callback(asyncio.create_task(self._explain_slow_stop(gateway)).cancel)
             stack.callback(lambda: setattr(self._state, "warning", unseen.describe()))
+            # Load the price list while the command starts, or else its first requests would wait for that.
+            stack.callback(asyncio.create_task(asyncio.to_thread(find_listed, "gpt-4o")).cancel)
             ending = await self._run_watched(attempt, gateway, lambda: self._command.run(variables))
             if gateway.has_requests:
                 self._notify("recording the responses that are still on their way; Ctrl-C gives them up")

@@ -6,8 +6,9 @@ import os
 
 import pytest
 
-from consensus.machines.ledger import Ledger
+from consensus.machines.ledger import NANO, Ledger, Limit, Rules
 from consensus.machines.run_accounts import RunAccounts
+from consensus.machines.runs import Copy, CreateRun, RunSpec
 from tests.simulation.ledger.run_world import World
 
 SEEDS = int(os.environ.get("SEEDS", "40"))
@@ -52,3 +53,12 @@ def test_a_removed_rule_is_noticed(mutant, monkeypatch: pytest.MonkeyPatch) -> N
     monkeypatch.setattr(*mutant[:3])
     with pytest.raises(AssertionError, match=mutant[3]):
         list(map(World.run, map(World, range(200))))
+
+
+@pytest.mark.parametrize("usd", [1, 9])
+def test_a_user_can_still_lower_or_raise_the_limit_of_a_run(usd: int) -> None:
+    world = World(seed=1)
+    world.commit(CreateRun("r", RunSpec("job", "tune.py", "", 0), (Copy("a", "a"),), 5.0))
+    assert world.machine.ledger.rules("run r").money == 5 * NANO
+    world.commit(Limit("run r", Rules(money=usd * NANO)))
+    assert world.machine.ledger.rules("run r").money == usd * NANO
