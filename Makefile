@@ -53,8 +53,12 @@ acceptance: slow-tests scenarios  ## the tests marked slow, and long scenarios w
 slow-tests: $(READY)
 	$(PYTEST) -n 3 -m "slow and not soak and not docker" $(SUITE) $(ARGS)
 
+# This test fills every core by itself. Other tests would deschedule its nodes, which rightly causes an election.
+FLOOD := tests/acceptance/faults/test_flood.py
+
 scenarios: $(READY)
-	$(PYTEST) -n 3 -m "not soak" tests/acceptance tests/netns
+	$(PYTEST) -n 3 -m "not soak" --ignore $(FLOOD) tests/acceptance tests/netns
+	$(BIN)/python -m pytest $(FLOOD)
 
 stalls: $(READY)  ## the changed test files, five times with a stalling event loop: make stalls BASE=HEAD~3
 	BASE=$(BASE) sh .ci/stalls $(BIN)/python $(TESTS)

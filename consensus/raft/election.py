@@ -25,6 +25,8 @@ RIVAL_TICKS = 3
 TURN_TICKS = 2
 #: Sleep interval of a non-voter without a leader, which can only wait for messages.
 OUTSIDE_TICKS = 500
+#: Failure timeouts without a majority's response after which a leader steps down.
+QUORUM_TIMEOUTS = 4
 
 
 def tick(state: State, elapsed: int) -> None:
@@ -110,7 +112,7 @@ def _tick_leader(state: State, leadership: Leadership) -> None:
         deferred_followers.spread(state)
     if handover.is_disk_outpaced(state):
         handover.resign(state)
-    elif _has_lost_quorum(state, leadership):
+    elif _has_lost_quorum(state):
         become_follower(state, state.term, None)
     elif state.now >= leadership.heartbeat_at:
         handover.maybe_hand_over(state)
@@ -121,20 +123,14 @@ def _tick_leader(state: State, leadership: Leadership) -> None:
         replication.announce(state, state.commit_index)
 
 
-def _has_lost_quorum(state: State, leadership: Leadership) -> bool:
-    """Check-quorum: whether a majority has been silent long enough to have elected another leader.
+def _has_lost_quorum(state: State) -> bool:
+    """Check-quorum: whether a majority has been silent for several failure timeouts.
 
-    A leader that was stalled itself first waits for a new heartbeat round, unless the stall was long.
+    A follower waits for one message, and the leader for a round trip, so under sudden load the leader would give up
+    first. Waiting costs little: followers that cannot hear it elect another anyway, and its read lease is much shorter.
     """
-    settings = state.settings
     last_contact_at = replication.reached(state, state.now, lambda peer: peer.contact_at + peer.grace_ticks)
-    silent, timeout = state.now - last_contact_at, failure_timeout_ticks(state)
-    if silent <= timeout:
-        return False
-    probed_at = next(
-        (began_at for began_at in leadership.rounds_begun.values() if began_at > last_contact_at), state.now
-    )
-    return state.now - probed_at > timeout - settings.heartbeat_ticks or silent > 4 * timeout
+    return state.now - last_contact_at > QUORUM_TIMEOUTS * failure_timeout_ticks(state)
 
 
 def start_pre_vote(state: State) -> None:

@@ -40,7 +40,7 @@ Roles
           |  +--------------------------------+   +-------------------------+    |                       |
           +----------------------------------------------------------------------+-----------------------+
                       a higher term, a leader of this term; a leader also when it hears no majority
-                      for an election timeout (check-quorum), or its disk falls behind another voter's
+                      for four election timeouts (check-quorum), or its disk falls behind another voter's
 
 Time is divided into terms, each with at most one leader. A node that sees a higher term becomes a follower.
 

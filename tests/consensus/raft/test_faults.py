@@ -7,6 +7,7 @@ import pytest
 from consensus.errors import ChangeRefused, ProtocolViolation
 from consensus.raft import Configuration, client_sessions
 from consensus.raft.effects import Role
+from consensus.raft.election import QUORUM_TIMEOUTS
 from consensus.raft.messages import (
     Append,
     AppendReject,
@@ -443,7 +444,7 @@ def test_slow_heartbeat_replies_extend_the_leader_timeout() -> None:
     assert failure_timeout_ticks(a.core.state) == T + 2 * 3
     cluster.isolate("a")
     a.do(a.core.tick(1))
-    for _ in range(T + 3):
+    for _ in range(QUORUM_TIMEOUTS * T + 3):
         a.do(a.core.tick(1))
     assert cluster.leaders() == ["a"]
     for _ in range(3 * T):
@@ -459,7 +460,7 @@ def test_timeout_recovers_after_a_single_stall() -> None:
     assert failure_timeout_ticks(a.core.state) <= T + 2
 
 
-def test_stalled_leader_probes_before_stepping_down() -> None:
+def test_stalled_leader_stays_until_nobody_answers() -> None:
     cluster = Cluster("abc")
     a = cluster.elect("a")
     cluster.tick(T)
@@ -468,5 +469,14 @@ def test_stalled_leader_probes_before_stepping_down() -> None:
     cluster.tick(T)
     assert cluster.leaders() == ["a"]
     cluster.isolate("a")
-    cluster.tick(2 * T)
+    cluster.tick(2 * QUORUM_TIMEOUTS * T)
     assert not a.leads(), "nobody answers"
+
+
+def test_a_sudden_delay_of_replies_costs_no_election() -> None:
+    cluster = Cluster("abc")
+    a = cluster.elect("a")
+    delayed = [effect for _ in range(3 * T) for effect in a.core.tick(1)]
+    a.do(delayed)
+    cluster.settle()
+    assert cluster.leaders() == ["a"]

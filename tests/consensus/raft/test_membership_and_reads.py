@@ -158,7 +158,7 @@ def test_read_fails_on_leader_change_or_without_a_leader() -> None:
     cluster.isolate("a")
     a.do(a.core.read(["r"]))
     cluster["b"].tick(2 * T)
-    a.tick(2 * T)
+    a.tick(5 * T)
     assert a.failed == ["r"]
     with pytest.raises(NotLeader):
         a.core.read(["again"])
