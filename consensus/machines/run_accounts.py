@@ -91,7 +91,7 @@ class RunAccounts:
         return before != [self._ledger.rules(account_of_run(name)) for name in chain]
 
     def limit(self, command: Limit) -> Limited | Refusal:
-        """Apply a valid Limit to a managed account. It cannot remove a budget, and lasts until the run's next command."""
+        """Apply a valid Limit to a managed account. It removes no budget, and lasts until the run's next command."""
         name = command.account.removeprefix(_PREFIX)
         record = self._runs.get(name)
         has_budget = self._ledger.budget(command.account) if record is None else record.budget
