@@ -36,7 +36,12 @@ StubHandler = Callable[[RecordedRequest, Write], Awaitable[None]]  # writes a co
 
 
 class Stub:
-    def __init__(self, *handlers: StubHandler, tls: ssl.SSLContext | None = None, host: str = "127.0.0.1") -> None:
+    """keeps_alive: False for a client that nobody closes, whose pooled sockets would be reported in a later test."""
+
+    def __init__(
+        self, *handlers: StubHandler, tls: ssl.SSLContext | None = None, host: str = "127.0.0.1", keeps_alive=True
+    ) -> None:
+        self._keeps_alive = keeps_alive
         self._handlers = list(handlers)
         self._tls = tls
         self._host = host
@@ -103,6 +108,8 @@ class Stub:
         handler = self._handlers.pop(0) if len(self._handlers) > 1 else self._handlers[0]
 
         async def write(text: bytes) -> None:
+            if not self._keeps_alive and text.startswith(b"HTTP/1.1 "):
+                text = text.replace(b"\r\n", b"\r\nconnection: close\r\n", 1)
             writer.write(text)
             await writer.drain()
 

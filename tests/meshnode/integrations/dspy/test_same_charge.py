@@ -147,7 +147,7 @@ async def test_a_response_costs_the_same_either_way(name: str, engine: str, monk
     monkeypatch.setenv("VENDOR_KEY", "made-up")
     api, _, upstream = case.model.partition("/")
     async with (
-        Stub(vendor) as stub,
+        Stub(vendor, keeps_alive=False) as stub,
         mesh({"m": {"base": stub.base, "api": api, "model": upstream, "key_env": "VENDOR_KEY"}}) as (node,),
     ):
         sent = {"model": "m", "max_tokens": 200, "messages": [{"role": "user", "content": "Why?"}], **case.options}
@@ -185,7 +185,7 @@ REQUESTS = {
 @pytest.mark.parametrize("name", REQUESTS)
 async def test_the_reservation_is_for_the_request_as_sent(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     case, options = REQUESTS[name]
-    async with Stub(whole(200, case.response[0])) as stub, mesh({}) as (node,):
+    async with Stub(whole(200, case.response[0]), keeps_alive=False) as stub, mesh({}) as (node,):
         admitted = meter_on(node, monkeypatch)
         await request(ordinary(case._replace(options=options), stub, "auto"), "sync")
     reserved, sent = profile_of(admitted[0]), profile_of(Call("m", case.form, stub.asked[0].body))

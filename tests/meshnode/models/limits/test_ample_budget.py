@@ -29,7 +29,7 @@ class Vendor:
         self.usd, self.cut, self.largest_limit = 0.0, 0, LONGEST
         self.is_open = asyncio.Event()
         self.is_open.set()
-        self.stub = Stub(self._respond)
+        self.stub = Stub(self._respond, keeps_alive=False)
 
     @property
     def models(self):
