@@ -9,9 +9,11 @@ from __future__ import annotations
 
 import asyncio
 import functools
+import logging
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from contextvars import ContextVar
 from typing import Any
 from urllib.parse import urlsplit
 
@@ -37,6 +39,7 @@ from meshnode.programs.tasks.run_context import split_payer
 UNPRICED = "its price is unknown; if it is not free, offer it as a mesh model with price_input and price_output"
 MAX_ENDING_BYTES = 4096
 _MESH_KEY = "sk-mesh-"
+_is_lowered = ContextVar("has a lowered output limit", default=False)
 
 
 @functools.cache
@@ -45,6 +48,12 @@ def install() -> None:
     wrap(EXECUTION, "_attempt", _attempt)
     wrap(EXECUTION, "_aattempt", _aattempt)
     dspy_wire.install()
+    logging.getLogger("dspy.clients.lm").addFilter(_is_not_about_lowered_limit)
+
+
+def _is_not_about_lowered_limit(record: logging.LogRecord) -> bool:
+    """Drop DSPy's warning of a truncated response that will be discarded."""
+    return not (_is_lowered.get() and record.funcName == "_result")
 
 
 def why_unmetered(lm: Any) -> str:
@@ -178,11 +187,14 @@ class _Send:
     @contextmanager
     def watched(self) -> Iterator[None]:
         """Watch the block's request. Its error is raised by `concluded`, unless the lowered limit has caused it."""
+        token = _is_lowered.set(self._admission.output_limit is not None)
         try:
             with self._attempt.watched(reports_cost=not is_worker_process()):  # a worker's node adds it to the task
                 yield
         except BaseException as error:
             self._error = error
+        finally:
+            _is_lowered.reset(token)
 
     @contextmanager
     def concluded(self) -> Iterator[Future[Admission | None]]:

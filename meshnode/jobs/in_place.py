@@ -76,6 +76,7 @@ class InPlaceExecution(Execution):
             # Load the price list while the command starts, or else its first requests would wait for that.
             stack.callback(asyncio.create_task(asyncio.to_thread(find_listed, "gpt-4o")).cancel)
             ending = await self._run_watched(attempt, gateway, lambda: self._command.run(variables))
+            gateway.stop_spending()
             if gateway.has_requests:
                 self._notify("recording the responses that are still on their way; Ctrl-C gives them up")
         await self._conclude(ending, gateway)

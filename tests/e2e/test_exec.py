@@ -291,8 +291,8 @@ def test_a_delay_by_the_budget_is_announced_while_it_lasts(user):
     process = user.start("meshnode exec --budget-usd 0.0035 -- python script.py")
     notice = process.stderr.readline()
     user.vendor.may_respond.set()
-    assert notice.startswith("meshnode: waiting for the limit of run")
-    assert notice.endswith("USD would let them all run now\n")
+    assert notice.startswith("meshnode: waiting for the budget of run")
+    assert notice.endswith("USD would not delay them\n")
     assert process.communicate(timeout=60)[0] == "3\n"
 
 

@@ -32,6 +32,7 @@ from meshnode.jobs.replay.sender import Sender
 from meshnode.jobs.replay.server_checks import budget_refusal
 from meshnode.jobs.replay.vendor_routes import JobVariables
 from meshnode.mesh import Mesh
+from meshnode.models.endpoints.billable import is_held
 from meshnode.models.limits.background_responses import SettleBackground
 from meshnode.models.request_types import UNMETERED, Answer, Call, Origin, with_changes
 from meshnode.models.responses.verdicts import verdict_of
@@ -121,15 +122,18 @@ class AttemptGateway:
     @property
     def has_requests(self) -> bool:
         """Whether any request is in flight."""
-        return bool(self._flights)
+        return not all(task.cancelling() for task in self._flights.values())
 
     def stop_spending(self) -> None:
-        """Hold all new requests, while the script saves its work."""
+        """Hold all new requests, and those that still wait for a limit, while the script saves its work."""
         self._interruption.is_stopping.set()
+        for flight, task in self._flights.items():
+            if flight.is_held.is_set():
+                task.cancel()
 
     async def aclose(self) -> None:
         """Close the listener, and record the responses that are still on their way."""
-        self._interruption.is_stopping.set()
+        self.stop_spending()
         try:
             await self.server.close()
             with suppress(StorageError):
@@ -185,11 +189,11 @@ class AttemptGateway:
         try:
             return await flight.response()
         except asyncio.CancelledError:
-            is_held = flight.failure is not None or self._writer.is_stalled or self._sender.waits(call.model)
+            is_delayed = self.delay or flight.failure or self._writer.is_stalled or self._sender.waits(call.model)
             reason = self.waiting or self.delay
-            if (is_held or self.delay) and self._shell is not None:
+            if is_delayed and self._shell is not None:
                 self._count_failure(Unreachable(reason or "the command timed out during an outage"))
-            elif is_held or self.delay:
+            elif is_delayed:
                 # The client has timed out, so the script now has an error that a restart will undo.
                 self._interruption.report(Unreachable(reason or "the script timed out during an outage"))
             raise
@@ -235,6 +239,7 @@ class AttemptGateway:
         return True
 
     async def _fly(self, call: Call, key: RequestKey, flight: Flight) -> None:
+        is_held.set(flight.is_held)
         try:
             await self._request_and_record(call, key, flight)
         except Exception as error:

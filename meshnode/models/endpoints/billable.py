@@ -7,6 +7,8 @@ before sending, ends while connecting, or hits a server that is not a model. The
 from __future__ import annotations
 
 from asyncio import CancelledError, Event
+from collections.abc import Iterator
+from contextlib import contextmanager
 from contextvars import ContextVar
 
 from meshnode.errors import Closed, InvalidInput, Unreachable
@@ -26,6 +28,19 @@ class _DeliveryState:
 _reached: ContextVar[_DeliveryState | None] = ContextVar("reached", default=None)
 #: A caller's event, which is set once its request has left this node's queues.
 on_sent: ContextVar[Event | None] = ContextVar("on_sent", default=None)
+#: A caller's event, which is set while its request waits for a limit on this node. Canceling it then loses nothing.
+is_held: ContextVar[Event | None] = ContextVar("is_held", default=None)
+
+
+@contextmanager
+def marked_held() -> Iterator[None]:
+    """Record that the current request waits for a limit during the block."""
+    event = is_held.get() or Event()
+    event.set()
+    try:
+        yield
+    finally:
+        event.clear()
 
 
 def mark_sent() -> None:

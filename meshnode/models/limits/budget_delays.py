@@ -13,5 +13,5 @@ def format_delay(account: str, rules: Rules, why: str, enough: int) -> str:
     """Return a wait reason. enough: in nanodollars. It is rounded up to one digit, so that it rarely changes."""
     step = 10 ** (len(str(enough)) - 1)
     amount = dollars(math.ceil(enough / step) * step / NANO)
-    limit = f"the limit of {name_of(account)}: {format_limit(rules, 'money')}"
-    return f"{limit}, {why}; a budget of {amount} would let them all run now"
+    budget = f"the budget of {name_of(account)} ({format_limit(rules, 'money')})"
+    return f"{budget}, {why}; a budget of {amount} would not delay them"

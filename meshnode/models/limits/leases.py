@@ -36,6 +36,7 @@ class Charge:
         "ticket",
         "ticket_s",
         "tokens",
+        "unlowered",
     )
 
     def __init__(self, accounts: Sequence[str], tokens: int = 0, money: int = 0, least: int | None = None) -> None:
@@ -43,6 +44,7 @@ class Charge:
         self.accounts = accounts
         self.tokens = tokens
         self.money = money
+        self.unlowered = money  # what it would reserve with its own output limit
         self.run = ""  # the run that it is for, if any
         self.behind = 0  # requests of the same caller that wait for this one; see `caller_queues`
         self.entered: list[AccountLeases] | None = None

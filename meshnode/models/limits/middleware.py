@@ -16,7 +16,7 @@ from meshnode.core.config.vendors import vendor_of
 from meshnode.core.host.setup_advice import set_price
 from meshnode.core.text.section_names import model_section
 from meshnode.errors import BudgetUsedUp, Closed, InvalidInput, Overloaded, Unreachable
-from meshnode.models.endpoints.billable import mark_usage, marked_usage
+from meshnode.models.endpoints.billable import mark_usage, marked_held, marked_usage
 from meshnode.models.limits.accounts import accounts_of, name_of, server_account
 from meshnode.models.limits.learned_limits import MINUTE_S, RateLimitLearner, reported_limits
 from meshnode.models.limits.leases import Charge
@@ -294,7 +294,7 @@ class _LimitedBackend:
         if not has_output_limit_field(call, profile):
             return None
         key = (call.origin.run, call.origin.user, *(account for account, _ in budgets))
-        traffic = self._traffic[key] = self._traffic.pop(key, None) or Traffic()
+        traffic = self._traffic[key] = self._traffic.pop(key) if key in self._traffic else Traffic()
         if len(self._traffic) > MAX_CALLERS:
             del self._traffic[next(iter(self._traffic))]
         return OutputSizing(
@@ -327,7 +327,7 @@ class _LimitedBackend:
         try:
             is_reserved = (self._server, flow) not in self._limits.queues and self._reserve(admission, budgets) is None
             if not (is_reserved and self._limits.try_enter(admission.charge)):
-                with clock_stopped(call.origin.mark):
+                with clock_stopped(call.origin.mark), marked_held() if call.may_wait else nullcontext():
                     waiting = self._wait(flow, admission, () if is_reserved else budgets)
                     await (waiting if call.may_wait else _briefly(waiting))
             if call.origin.run:  # an end since the first check has closed its account, which then limits nothing
@@ -377,7 +377,10 @@ class _LimitedBackend:
                 return room.account
         admission.profile, admission.risk, admission.estimate = profile, risk, reservations.estimate(profile)
         admission.charge.money = admission.estimate + reservations.excess(clock(), risk)
+        admission.charge.unlowered = admission.charge.money
         if admission.lowered_to is not None:
+            unlowered = msgspec.structs.replace(profile, max_output=admission.asked.max_output or ADDED_LIMIT)
+            admission.charge.unlowered += reservations.estimate(unlowered) - admission.estimate
             admission.charge.tokens, admission.charge.least = self._estimator.rate_tokens(clock(), profile)
         return None
 

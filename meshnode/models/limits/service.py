@@ -599,12 +599,11 @@ class LimitService:
             return f"a leader to grant quota ({problem})"
         if kind != "money":
             return f"the limit of {name_of(account)}: {format_limit(rules, kind)}"
-        # Other nodes probably have as many waiting. Shares grow with the budget, which the factor allows for.
-        nodes = max(1, len(self._budget(account, rules)[0].purses))
-        queued = sum(one.money * (1 + one.behind) for one in self._futures if account in one.accounts)
-        room = self.room(account, rules)
-        enough = rules.money - room.left + 2 * (room.left - room.free + nodes * queued)
-        return format_delay(account, rules, "whose rest is reserved for other requests", max(enough, 2 * rules.money))
+        # Later responses may show that the requests need their whole limits. Other nodes probably have as many.
+        room, nodes = self.room(account, rules), max(1, len(self._budget(account, rules)[0].purses))
+        requests = room.running + sum(1 + one.behind for one in self._futures if account in one.accounts)
+        enough = max(rules.money - room.left + nodes * requests * charge.unlowered, 2 * rules.money)
+        return format_delay(account, rules, "which other requests have reserved", enough)
 
     def cut_short(self, charge: Charge, tokens: int) -> BudgetUsedUp:
         """Return the error for a response that needed more than the output tokens which its budgets covered."""

@@ -1,6 +1,8 @@
 """An ordinary `dspy.LM` gets the same lowered output limits as a request to the gateway."""
 
 import asyncio
+import logging
+from logging.handlers import BufferingHandler
 
 import anyio
 import dspy
@@ -50,12 +52,15 @@ async def test_requests_run_together_and_a_cut_one_is_sent_again(node, vendor, e
     assert sum(one.money for one in node.models.spending.sums("run", 0)) == pytest.approx(vendor.usd * NANO)
 
 
-async def test_a_response_that_the_budget_cuts_is_an_error_and_is_not_cached(node, vendor):  # noqa: F811
+async def test_a_response_that_the_budget_cuts_is_an_error_and_is_not_cached(node, vendor, monkeypatch):  # noqa: F811
+    warnings = BufferingHandler(10)
+    monkeypatch.setattr(logging.getLogger("dspy.clients.lm"), "handlers", [warnings])
     lm = lm_for(vendor, cache=True)
     await set_budget([node], 0.1, "program p")
     with pytest.raises(dspy.LMBillingError, match="output tokens that were left"):
         await lm.acall("9000")
     assert vendor.usd <= 0.1
+    assert not warnings.buffer
     await set_budget([node], 0.5, "program p")
     assert await lm.acall("9000") == await lm.acall("9000") == ["has 9000 tokens"]
     assert len(vendor.stub.asked) == 2

@@ -109,3 +109,18 @@ async def test_a_client_that_times_out_while_the_budget_delays_it_interrupts_the
             await stop(request)
         assert isinstance(await gateway.interrupted(), Unreachable)
         gate.set()
+
+
+async def test_a_request_that_waits_for_the_budget_is_not_sent_after_a_stop(job):
+    await commit_limit(job.node.mesh.state, budget_limit(RUN, 1))
+    job.server.answer_by(gated(gate := asyncio.Event()))
+    async with job.attempt() as gateway:
+        requests = [asyncio.create_task(chat(gateway, str(n), max_tokens=64_000)) for n in range(3)]
+        await until(lambda: job.server.in_flight == 1 and sum(job.node.models.limits.waiting().values()) == 2)
+        gateway.stop_spending()
+        gate.set()
+        await until(lambda: not gateway.has_requests)
+        for request in requests:
+            request.cancel()
+        await asyncio.gather(*requests, return_exceptions=True)
+    assert len(job.server.asked) == len(await job.rows()) == 1
