@@ -372,12 +372,12 @@ class Models:
         made = self._build_endpoints(wanted)  # may raise, so it precedes every change
         for name, settings in wanted.items():
             account, rules = f"model {name}", configured_rules(settings)
-            if name in made or self.limits.lacks(account, rules):
-                self.limits.configure(account, rules, name in before)
+            if name in made or self.limits.configured.lacks(account, rules):
+                self.limits.configured.add(account, rules, name in before)
         for account in limited.keys() | self._limited.keys():
             rules = limited.get(account, NONE)
-            if rules != self._limited.get(account) or self.limits.lacks(account, rules):
-                self.limits.configure(account, rules, account in self._limited)
+            if rules != self._limited.get(account) or self.limits.configured.lacks(account, rules):
+                self.limits.configured.add(account, rules, account in self._limited)
         self._limited = limited
         removed = before.keys() - wanted.keys()
         for name in (*removed, *(before.keys() & made.keys())):

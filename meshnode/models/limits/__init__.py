@@ -1,6 +1,8 @@
 """Mesh-wide limits on requests, tokens, concurrency and spending.
 
 middleware         reserves quota before each request and reports its usage
+admission          sizes a request's reservation, and waits for its quota
+output_sizing      output limits at which requests fit into a budget together; `output_limit` applies them
 abandoned_requests paid requests finish after their caller is gone
 service            admits or queues requests, and leases quota from the replicated ledger
 shares             this node's quota leases (no I/O), with their state in `leases`
@@ -10,10 +12,12 @@ request_profile    the cost-related properties of a request
 token_estimator    expected token counts
 reservations       budget reservations, and slow start for requests of unbounded cost
 set_limit          commits a limit; `remove_limit` removes a manual one
+configured_limits  commits the limits in the configuration
 learned_limits     rate limits learned from response headers
 accounts           limit scopes, parsing and formatting
 budget_refusals    which budget paused a run, and whether it has room again
-budget_calendar    the current budget day and month
+budget_delays      reports that a budget delays requests
+budget_calendar    the current budget day and month, which `mesh_calendar` takes from peers' clocks
 prices             request costs, from the rates in `price_list`
 spend_records      spending history, stored by `spend_database`
 spend_rollup       turns old hourly records into monthly ones

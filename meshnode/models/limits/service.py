@@ -17,24 +17,22 @@ from typing import Any, ClassVar
 
 import structlog
 
-from channels.rng import chance
 from channels.transport import ChannelName
-from consensus.machines.ledger import NANO, NONE, BudgetGrant, By, Kind, Ledger, Limit, Per, Period, Rules, Take, Taken
-from meshnode.core.audit import Actor, acting_as, audit
+from consensus.machines.ledger import NANO, NONE, BudgetGrant, By, Kind, Ledger, Limit, Period, Rules, Take, Taken
 from meshnode.core.fan_out import request_all
 from meshnode.core.lease_clock import lease_clock
-from meshnode.core.task_context import UNKNOWN_USER
 from meshnode.core.text.money import distinct_dollars
 from meshnode.errors import BudgetUsedUp, InvalidInput, MeshError, NoLeader, Overloaded
 from meshnode.mesh import Caller, Mesh, Request
 from meshnode.models.limits.abandoned_requests import AbandonedRequests
-from meshnode.models.limits.accounts import format_limit, format_limits, limit_fields, name_of, split_server
+from meshnode.models.limits.accounts import format_limit, format_limits, name_of, split_server
 from meshnode.models.limits.background_responses import BackgroundResponses
-from meshnode.models.limits.budget_calendar import BudgetCalendar, GetTime, period_of
 from meshnode.models.limits.budget_delays import format_delay
 from meshnode.models.limits.budget_refusals import BudgetRefusals
 from meshnode.models.limits.caller_queues import CallerQueues
+from meshnode.models.limits.configured_limits import ConfiguredLimits
 from meshnode.models.limits.leases import Charge
+from meshnode.models.limits.mesh_calendar import MeshCalendar
 from meshnode.models.limits.output_sizing import Room
 from meshnode.models.limits.run_budget import account_of_run, inactive_run, jobs_stopped_by, with_jobs_above
 from meshnode.models.limits.set_limit import commit_limit
@@ -42,7 +40,6 @@ from meshnode.models.limits.shares import BudgetUse, Shares
 from meshnode.models.limits.spend_checkpoint import SpendCheckpoint
 from meshnode.models.limits.user_accounts import COPY_SUFFIX, DEFAULT, USER, accounts_of_user
 from meshnode.models.request_types import Origin
-from meshnode.state.replication.steadiness import is_memory_only
 
 log = structlog.get_logger("meshnode.models.limits")
 
@@ -52,13 +49,9 @@ PROPOSE_S = 5.0
 NO_LEADER_S = 9.0  # requests stop waiting once lease renewals have failed this long for lack of a leader
 SYNC_S = 2.0  # a limited call waits this long for a leader on a node that has only stale state
 GAP_S = 2.0  # without a paid request for this long, a node confirms its copy of the limits
-CLOCK_POLL_INTERVAL_S = 60.0  # interval between polls of peers' clocks
-CLOCK_POLL_PEERS = 8  # peers per poll
-CLOCK_POLL_TIMEOUT_S = 1.0
 ANNOUNCE_TIMEOUT_S = 1.0
 OPENING_POLL_S = 0.2
 MAX_KNOWN_RUNS = 256
-_YEAR_5138 = 1e11
 
 clock = lease_clock
 
@@ -93,13 +86,11 @@ class LimitService:
         self.queues = CallerQueues()
         self.abandoned = AbandonedRequests()
         self.background = BackgroundResponses(mesh)
-        self._refusals = BudgetRefusals(mesh, self._synced_period)
-        self._calendar = BudgetCalendar()
-        self._clock_task: asyncio.Task[None] | None = None
-        self._next_poll_s = self._last_paid_s = -math.inf
+        self.calendar = MeshCalendar(mesh)
+        self.configured = ConfiguredLimits(mesh, self._no_leader)
+        self._refusals = BudgetRefusals(mesh, self.calendar.synced_period)
+        self._last_paid_s = -math.inf
         self._shares: Shares | None = None
-        self._configured: dict[str, Rules] = {}  # not yet committed
-        self._audited: dict[str, Rules] = {}  # concurrent requests may all commit a limit, but only one logs it
         self._declaring: asyncio.Task[None] | None = None
         self._learning: asyncio.Task[None] | None = None
         self._futures: dict[Charge, asyncio.Future[None]] = {}
@@ -121,25 +112,11 @@ class LimitService:
     @property
     def is_open(self) -> bool:
         """Whether no limits are set."""
-        return self._shares is not None and not self._configured and not len(self.ledger)
+        return self._shares is not None and not self.configured.pending and not len(self.ledger)
 
     async def set(self, account: str, rules: Rules, by: By = "person") -> Rules:
         """Set an account's limits and return the effective rules. Raises InvalidInput, NoLeader, OutcomeUnknown."""
         return (await commit_limit(self._mesh.state, Limit(account, rules, by))).rules
-
-    def configure(self, account: str, rules: Rules, is_known: bool) -> None:
-        """Queue configured limits to be committed. Affected requests wait for the commit.
-
-        is_known: the account had configured limits before, which may need to be removed.
-        """
-        if rules != NONE or is_known:
-            self._configured[account] = rules
-            self._audited.pop(account, None)
-
-    def lacks(self, account: str, rules: Rules) -> bool:
-        """Return whether these configured limits are missing from the ledger."""
-        known = self.ledger.get(account)
-        return rules != NONE and (known is None or known.configured == NONE)
 
     def room(self, account: str, rules: Rules) -> Room:
         """Return what remains of an account's budget, as far as this node knows."""
@@ -154,7 +131,7 @@ class LimitService:
 
     def _budget(self, account: str, rules: Rules) -> tuple[Period, BudgetGrant, BudgetUse]:
         """Return a budget's current period, this node's lease in it, and its use of that lease."""
-        number, known = self.period(account, rules.per), self.ledger.get(account)
+        number, known = self.calendar.period(account, rules.per), self.ledger.get(account)
         period = (known and known.periods.get(number)) or Period()
         own = BudgetUse() if self._shares is None else self._shares.use_of(account, number)
         return period, period.purses.get(self._node_id) or BudgetGrant(0), own
@@ -183,16 +160,16 @@ class LimitService:
 
     def declare(self) -> None:
         """Sync the ledger and commit configured limits in the background, ahead of the first request."""
-        if (self._configured or self._shares is None) and self._declaring is None:
+        if (self.configured.pending or self._shares is None) and self._declaring is None:
             self._declaring = asyncio.get_running_loop().create_task(self._declare())
 
     async def _declare(self) -> None:
         try:
-            configured = [account for account in self._configured if not account.startswith(USER)]
+            configured = [account for account in self.configured.pending if not account.startswith(USER)]
             if self._shares is None:
-                await self._open(list(self._configured), is_paid=False)
-            while self._configured:
-                await self._commit_configured(next(iter(self._configured)))
+                await self._open(list(self.configured.pending), is_paid=False)
+            while self.configured.pending:
+                await self.configured.commit(next(iter(self.configured.pending)))
             await self.rules(configured)  # also learns the date, for daily budgets
         except MeshError as error:
             log.debug("limits not committed yet", error=str(error))
@@ -209,15 +186,15 @@ class LimitService:
         """
         if self._shares is None:
             await self._open(accounts, is_paid)
-        while pending := self._uncommitted(accounts):
-            await self._commit_configured(pending[0])
+        while pending := self.configured.uncommitted(accounts):
+            await self.configured.commit(pending[0])
         if (user := next((one for one in accounts if one.startswith(USER)), None)) is not None:
             of_user = await accounts_of_user(self._mesh.state, user, is_paid=is_paid)
             accounts = [*(one for one in accounts if one != user), *of_user]
         ledger, accounts = self.ledger, with_jobs_above(self._mesh, accounts)
         found = [(account, rules) for account in accounts if (rules := ledger.rules(account)) is not None]
-        if not self._calendar.are_known and any(rules.money and rules.per != "ever" for _, rules in found):
-            await self.sync_clock()
+        if not self.calendar.is_known and any(rules.money and rules.per != "ever" for _, rules in found):
+            await self.calendar.sync()
         return found
 
     async def catch_up(self, run: str = "") -> None:
@@ -273,19 +250,7 @@ class LimitService:
         """Return whether this node knows of a limit, committed or not, that may apply to these accounts."""
         ledger, accounts = self.ledger, with_jobs_above(self._mesh, accounts)
         has_default = ledger.rules(DEFAULT) is not None and any(one.startswith(USER) for one in accounts)
-        return has_default or bool(self._uncommitted(accounts)) or any(map(ledger.spellings, accounts))
-
-    def _uncommitted(self, accounts: Sequence[str]) -> list[str]:
-        """Return the configured accounts that apply to these, and are not in the ledger yet."""
-        if not self._configured:
-            return []
-        users = {name for one in accounts if one.startswith(USER) for name in (one.lower(), DEFAULT)}
-        is_unknown = USER + UNKNOWN_USER in users
-        return [
-            one
-            for one in self._configured
-            if one in accounts or one.lower() in users or (is_unknown and one.startswith(USER))
-        ]
+        return has_default or bool(self.configured.uncommitted(accounts)) or any(map(ledger.spellings, accounts))
 
     def check_size(self, charge: Charge) -> None:
         """Raise InvalidInput if a request exceeds a token limit by itself."""
@@ -384,11 +349,12 @@ class LimitService:
         """Cancel lease renewal and all background tasks."""
         if self._timer is not None:
             self._timer.cancel()
-        tasks = [t for t in (self._renewal, self._declaring, self._learning, self._clock_task) if t is not None]
+        tasks = [t for t in (self._renewal, self._declaring, self._learning) if t is not None]
         tasks += self._announcements
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
+        await self.calendar.aclose()
 
     async def _open(self, accounts: Sequence[str], is_paid: bool) -> None:
         """Start leasing quota once the ledger is synced. Until then only free calls with no known limit pass."""
@@ -424,7 +390,7 @@ class LimitService:
             self._node_id,
             epoch,
             partial(self.ledger.rules_for, self._node_id),
-            self.period,
+            self.calendar.period,
             checkpoints=self._checkpoint,
             before=spent,
             can_grant=self._can_grant,
@@ -452,65 +418,6 @@ class LimitService:
         leasing = [peer for peer in peers if self.ledger.newest(peer) != (0, 0)]
         await request_all(self._mesh, leasing, tickets, timeout_s=ANNOUNCE_TIMEOUT_S)
 
-    def period(self, account: str, per: Per) -> int:
-        """Return the account's current ledger period."""
-        if not self._calendar.are_known:
-            self._calendar.set(clock(), [time.time()])
-        return period_of(self.ledger, account, self._calendar.number(clock(), per))
-
-    async def _synced_period(self, account: str, per: Per) -> int:
-        if per != "ever" and clock() >= self._next_poll_s:
-            await self.sync_clock()
-        return self.period(account, per)
-
-    async def sync_clock(self) -> None:
-        """Update the budget calendar from peers' clocks."""
-        if self._clock_task is None:
-            self._clock_task = asyncio.get_running_loop().create_task(self._poll_clocks())
-            self._clock_task.add_done_callback(self._on_clocks_polled)
-        await asyncio.shield(self._clock_task)
-
-    async def _poll_clocks(self) -> None:
-        me = self._mesh.me.node_id
-        others = [member.node_id for member in self._mesh.members() if member.state == "alive" and member.node_id != me]
-        polled = chance.sample(others, min(CLOCK_POLL_PEERS, len(others)))
-        responses = await request_all(self._mesh, polled, GetTime(), timeout_s=CLOCK_POLL_TIMEOUT_S)
-        clocks = [one for one in responses.replies.values() if 0 < one < _YEAR_5138]
-        if 2 * len(clocks) >= len(polled) or not self._calendar.are_known:
-            self._calendar.set(clock(), [time.time(), *clocks])
-
-    def _on_clocks_polled(self, _: object) -> None:
-        self._clock_task, self._next_poll_s = None, clock() + CLOCK_POLL_INTERVAL_S
-
-    async def _commit_configured(self, account: str) -> None:
-        rules = self._configured[account]
-        try:
-            await self._mesh.state.barrier("linearizable", PROPOSE_S)
-            known = self.ledger.get(account)
-            if self._configured.get(account) == rules != (NONE if known is None else known.configured):
-                await self.set(account, rules, "configuration")
-                self._log_commit(account, rules)
-                # Wait for the local replica to apply the limit, or requests could bypass it.
-                await self._mesh.state.barrier("linearizable", PROPOSE_S)
-        except MeshError as error:
-            why = f"cannot commit the limit of {name_of(account)}: {error}"
-            if isinstance(error, InvalidInput):
-                raise InvalidInput(why) from None
-            if self._mesh.state.freshness.level != "current":
-                raise self._no_leader() from None
-            raise Overloaded(why, retry_after_s=error.retry_after_s or 5.0) from None
-        if self._configured.get(account) == rules:  # otherwise a reload has changed it meanwhile
-            del self._configured[account]
-
-    def _log_commit(self, account: str, rules: Rules) -> None:
-        if self._audited.get(account) != rules:
-            self._audited[account] = rules
-            log.info("limit committed", account=account, limits=format_limits(rules))
-            if rules.money and is_memory_only(self._mesh.members()):
-                log.warning("no voter has a --data-dir, so a budget's spend is lost if all nodes stop", account=account)
-            with acting_as(Actor("configuration")):
-                audit("limit.remove" if rules == NONE else "limit.set", target=account, **limit_fields(rules))
-
     def _schedule_renewal(self) -> None:
         """Schedule the next lease renewal, unless one is in flight."""
         shares = self._shares
@@ -531,9 +438,7 @@ class LimitService:
     async def _renew(self) -> None:
         shares = self._shares
         assert shares is not None, "renewal is only scheduled once leases exist"
-        if self._calendar.are_known and self._clock_task is None and clock() >= self._next_poll_s:
-            self._clock_task = asyncio.get_running_loop().create_task(self._poll_clocks())
-            self._clock_task.add_done_callback(self._on_clocks_polled)
+        self.calendar.refresh()
         take = shares.next_take(clock())
         try:
             if take is None:

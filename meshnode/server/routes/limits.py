@@ -48,7 +48,7 @@ async def list_limits(request: Request) -> Response:
     state = node.mesh.state
     await state.freshness.require_known()
     waiting = await quota_waiters(node.mesh, REQUEST_TIMEOUT_S)
-    period = node.models.limits.period
+    period = node.models.limits.calendar.period
     limits = [
         _described(account, known, period(account, known.rules.per))
         for account, known in state.machine.ledger

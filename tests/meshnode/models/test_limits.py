@@ -343,7 +343,7 @@ async def test_clock_skew_does_not_open_a_second_budget(monkeypatch: pytest.Monk
         day = {"base": stub.base, "price_input": 1, "price_output": 1, "budget_usd": 5, "budget_per": "day"}
         async with mesh({}, {}, {"gpt": day}) as nodes:
             wrong = nodes[2].models.limits
-            monkeypatch.setattr("meshnode.models.limits.service.time", Clock(3 * 86_400))
+            monkeypatch.setattr("meshnode.models.limits.mesh_calendar.time", Clock(3 * 86_400))
             started_at = time.time()
             assert (await nodes[2].models.ask(call())).status == 200
             # The spend is committed, but this node's replica may lag.

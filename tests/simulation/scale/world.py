@@ -29,6 +29,7 @@ from consensus.machines.ledger import Rules
 from meshnode.cluster.membership.member_table import MemberEntry
 from meshnode.evaluation.coordinator import Evaluation, Settings
 from meshnode.mesh import MemberChange
+from meshnode.models.limits import mesh_calendar
 from meshnode.models.limits import service as limit_service
 from meshnode.node.member_directory import MemberWatch
 from meshnode.state.replication import replica
@@ -274,6 +275,7 @@ def _virtual(loop: MeteredLoop, seed: int) -> Iterator[None]:
         patch.object(MemberWatch, "__hash__", lambda watch: vars(watch).setdefault("hash", next(numbers))),
         patch.object(replica, "_clock", loop.time),
         patch.object(limit_service, "clock", loop.time),
+        patch.object(mesh_calendar, "clock", loop.time),
     ):
         try:
             yield

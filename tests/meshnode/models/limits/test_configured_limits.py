@@ -35,7 +35,7 @@ def test_limits_are_formatted_in_dollars() -> None:
 async def test_concurrent_requests_audit_each_limit_once(limits: LimitService) -> None:
     accounts = ["model m", "user alice"]
     for account in accounts:
-        limits.configure(account, DAILY, False)
+        limits.configured.add(account, DAILY, False)
     with capture_logs() as records:
         await asyncio.gather(*(limits.rules(order) for order in (accounts, accounts, accounts[::-1])))
     audited = [record for record in records if record["event"] == "audit"]
@@ -46,10 +46,10 @@ async def test_concurrent_requests_audit_each_limit_once(limits: LimitService) -
 
 
 async def test_limit_that_changes_during_its_commit_is_not_lost(limits: LimitService) -> None:
-    limits.configure("model m", DAILY, False)
+    limits.configured.add("model m", DAILY, False)
     request = asyncio.ensure_future(limits.rules(["model m"]))
     await asyncio.sleep(0)
-    limits.configure("model m", Rules(requests=3), True)
+    limits.configured.add("model m", Rules(requests=3), True)
     assert await request == [("model m", Rules(requests=3))]
 
 

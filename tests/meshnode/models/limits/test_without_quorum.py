@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from meshnode.errors import NoLeader
-from meshnode.models.limits import service
+from meshnode.models.limits import configured_limits, service
 from tests.meshnode.models.stub import Stub, completion
 from tests.meshnode.models.test_limits import call
 from tests.meshnode.nodes import Nodes
@@ -24,12 +24,14 @@ async def test_requests_fail_with_the_missing_voter_and_recover(
     limit: dict[str, int], nodes: Nodes, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(service, "PROPOSE_S", 0.5)
+    monkeypatch.setattr(configured_limits, "BARRIER_S", 0.5)
     monkeypatch.setattr(service, "NO_LEADER_S", 0.9)
     async with Stub(completion("hello")) as stub:
         await nodes.start("server", data_dir=tmp_path)
         box = await nodes.start("box", models={"gpt": {"base": stub.base, **limit}})
         await until(
-            lambda: box.models.limits.ledger.rules("model gpt") and not box.models.limits._configured, "the limit"
+            lambda: box.models.limits.ledger.rules("model gpt") and not box.models.limits.configured.pending,
+            "the limit",
         )
         await nodes.crash("server")
         await until(lambda: "problem" in box.health()["consensus"], "the diagnosis")
