@@ -181,16 +181,24 @@ async def test_diverged_history_is_adopted_and_reported(lab: Lab) -> None:
     assert [change.value for change in watch.take()] == [9]
 
 
-async def test_unreachable_backend_is_reported(lab: Lab) -> None:
-    link = Link(lab.log, random.Random(0))
-    variables = await lab.open("anna", link)
-    await variables.register("n", int, 3)
-    link.is_cut = True
-    with pytest.raises(meshnode.NoLeader, match="a link: cut; nothing was written, retry"):
-        await variables.set("n", 4, timeout_s=0.1)
-    with pytest.raises(meshnode.NoLeader, match="consistency='stale'"):
-        await variables._state.barrier("linearizable", 0.1)
-    assert await variables.get("n") == 3
+def test_unreachable_backend_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
+    # On a real clock, a stall can move the deadline into a retry, and then the outcome really is unknown.
+    loop, lab = VirtualLoop(), Lab()
+    monkeypatch.setattr(states, "monotonic", loop.time)
+
+    async def write_while_cut_off() -> None:
+        link = Link(lab.log, random.Random(0))
+        variables = await lab.open("anna", link)
+        await variables.register("n", int, 3)
+        link.is_cut = True
+        with pytest.raises(meshnode.NoLeader, match="a link: cut; nothing was written, retry"):
+            await variables.set("n", 4, timeout_s=0.1)
+        with pytest.raises(meshnode.NoLeader, match="consistency='stale'"):
+            await variables._state.barrier("linearizable", 0.1)
+        assert await variables.get("n") == 3
+        await lab.opened[0].close()
+
+    run(loop, write_while_cut_off())
 
 
 async def test_newer_state_format_is_rejected_with_advice(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
