@@ -217,7 +217,10 @@ def evaluate(
     # the budget may have blocked all of them
     has_run = any(result["examples"] > result.get("failed", 0) for result in results)
     if budget is not None and has_run and not any("spent" in result for result in results):
-        print_status("--budget had no effect: no mesh model or dspy.LM was called, and other clients are not counted")
+        print_status(
+            "--budget had no effect: no mesh model or dspy.LM sent a request; "
+            "cached answers are free, and other clients are not counted"
+        )
     for label in variants:
         exit_by_score([result for own, result in labeled if own == label], fail_under)
 

@@ -523,16 +523,12 @@ class LimitService:
         scope, _, name = account.removesuffix(COPY_SUFFIX).partition(" ")
         for run_id in (charge.run, *jobs_stopped_by(self._mesh, charge.run, account)):
             self._refusals.add(run_id, account, charge.money)
-        budget, remedy = format_limit(rules, "money"), "raise it"
-        message = f"the budget of {name_of(account)} is used up ({budget})"
+        message, remedy = f"the budget of {name_of(account)} is used up ({format_limit(rules, 'money')})", "raise it"
         if detail:
             message += f": {detail}"
         elif self._shares is not None and (left := self._shares.left(account)):
             cost, rest = distinct_dollars(charge.money / NANO, left / NANO)
-            message = (
-                f"the budget of {name_of(account)} is used up for this call ({budget}): it might cost "
-                f"{cost}, more than the {rest} that is left"
-            )
+            message += f": this call might cost {cost}, more than the {rest} that is left"
             remedy = "set max_tokens on the call, or raise the budget"
         if scope == "run":
             return BudgetUsedUp(message, run_id=name)

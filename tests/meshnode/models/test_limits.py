@@ -153,8 +153,8 @@ async def test_exhausted_budget_only_blocks_its_own_account() -> None:
             assert statuses == [200] * paid + [402] * (60 - paid)
             assert len(stub.asked) * 0.011 <= 0.5
             message = json.loads(await (await node.models.ask(call(run="r1"))).read())["error"]["message"]
-            prefix, cost, left, _ = re.split(r": it might cost |, more than the | that is left", message)
-            assert prefix == "the budget of run r1 is used up for this call (0.50 USD)"
+            prefix, cost, left, _ = re.split(r": this call might cost |, more than the | that is left", message)
+            assert prefix == "the budget of run r1 is used up (0.50 USD)"
             assert 0 < float(left.removesuffix(" USD")) < float(cost.removesuffix(" USD")) < 0.5
             assert (await node.models.ask(call(run="r2"))).status == 200
             (sum_of_r1,) = [one for one in node.models.spending.sums("run", 0) if one.name == "r1"]

@@ -237,5 +237,5 @@ async def test_a_lowered_limit_leaves_claude_its_thinking(vendor, fields, least)
 async def test_a_premium_tier_and_a_client_outside_runs_do_not_get_the_last_of_a_budget(vendor, fields):
     async with mesh(vendor.models) as nodes:
         await set_budget(nodes, 0.5)
-        assert "it might cost" in await ask(nodes[0], 200, **fields)
+        assert "this call might cost" in await ask(nodes[0], 200, **fields)
         assert await ask(nodes[0], 200) == 200
