@@ -11,6 +11,7 @@ from collections import Counter
 from copy import deepcopy
 from dataclasses import dataclass, field
 from functools import partial
+from math import inf
 from types import SimpleNamespace
 from unittest.mock import patch
 
@@ -54,6 +55,7 @@ class History:
     budgets: dict[str, float | None] = field(default_factory=dict)
     bill: Counter[str] = field(default_factory=Counter)
     late: set[str] = field(default_factory=set)  # runs whose owner has yet to report their earlier spending
+    in_format_6: dict[str, float] = field(default_factory=dict)  # budgets that only the next owner can raise
     sweeps: dict[str, tuple[int, str]] = field(default_factory=dict)  # the members so far, and the parent
     stored: dict[str, object] = field(default_factory=dict)
 
@@ -179,6 +181,10 @@ class World:
         ):
             finish(budget.apply_budget(self, record, SimpleNamespace(store=SimpleNamespace(call=call), write=write)))
         history.late.difference_update(history.payers[name])
+        if self.is_upgraded:
+            history.in_format_6.pop(name, None)
+        elif record.budget:
+            history.in_format_6[name] = record.budget
 
     def report(self) -> None:
         if record := self.pick("running"):
@@ -293,7 +299,8 @@ class World:
         self.idle()
         if not self.has_lost_leases and (record := self.pick("running")):
             payers = [one for one in history.payers[record.run_id] if history.budgets.get(one)]
-            if all(history.bill[one] + 2 <= history.budgets[one] and one not in history.late for one in payers):
+            limits = {one: min(history.budgets[one], history.in_format_6.get(one, inf)) for one in payers}
+            if all(history.bill[one] + 2 <= limits[one] and one not in history.late for one in payers):
                 assert self.spend(record), f"{record.run_id} is refused although its budgets have room"
 
     def check_deletion(self) -> None:

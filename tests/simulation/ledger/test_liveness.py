@@ -14,6 +14,7 @@ from meshnode.models.limits.turns import TicketQueue
 from tests.simulation.ledger.world import World
 
 SEEDS = int(os.environ.get("SEEDS", "8"))
+PARTS = max(2, SEEDS // 100)  # so that each stays within the time limit of a test
 LIMIT = 30_000
 TWO_WINDOWS_S = 2 * WINDOW_MS / 1000
 MODEL, USER = "model gpt", "user alice"
@@ -42,10 +43,10 @@ def violation(seed: int) -> str | None:
     return f"{fits.tokens} tokens waited {waited_s:.0f} s" if waited_s > TWO_WINDOWS_S else world.broken()
 
 
-@pytest.mark.parametrize("part", range(2))
+@pytest.mark.parametrize("part", range(PARTS))
 @pytest.mark.sweep
 def test_request_is_admitted_within_two_windows_or_rejected_immediately(part: int) -> None:
-    assert {seed: found for seed in range(part, SEEDS, 2) if (found := violation(seed))} == {}
+    assert {seed: found for seed in range(part, SEEDS, PARTS) if (found := violation(seed))} == {}
 
 
 @pytest.mark.parametrize(

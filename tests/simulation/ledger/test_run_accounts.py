@@ -41,6 +41,10 @@ def test_accounts_follow_their_runs(part: int) -> None:
             raise AssertionError(f"seed {seed}: {error}") from error
 
 
+def test_a_budget_from_format_6_keeps_its_limit_until_the_next_claim() -> None:
+    World(1476).run()
+
+
 @pytest.mark.parametrize("seed", range(4))
 def test_the_commands_of_format_6_break_the_rules(seed: int) -> None:
     with pytest.raises(AssertionError, match=r"no open account|open after its end|passed its budget"):

@@ -224,14 +224,19 @@ class Election(World):
 
     def __init__(self, seed, loop):
         super().__init__(seed, loop)
-        self.sessions, self.overlaps, self.terms, self.campaigning = {}, [], 0, set()
+        self.sessions, self.overlaps, self.terms, self.campaigning = {}, [], 0, {}
 
     async def act(self, node, name):
         if node not in self.campaigning:
-            self.campaigning.add(node)
             node.state.listen(self.check_ends)
-            self.loop.create_task(self.campaign(node))
+            self.campaigning[node] = self.loop.create_task(self.campaign(node))
         await super().act(node, name)
+
+    async def judge(self):
+        """Replicas are equal only at rest, and a session keeps writing until it ends."""
+        await asyncio.gather(*(task for node, task in self.campaigning.items() if node in self.nodes.living))
+        await self.until(lambda: not any(len(node.state.machine.sessions) for node in self.nodes.living), "no session")
+        await super().judge()
 
     def check_ends(self, changes):
         ended = (one.id for one in changes if isinstance(one, SessionChange) and one.what != "started")
@@ -249,7 +254,7 @@ class Election(World):
             await asyncio.sleep(1)
 
 
-@pytest.mark.parametrize("seed", range(FIRST_SEED, FIRST_SEED + SEEDS))
+@pytest.mark.parametrize("seed", sorted({39, *range(FIRST_SEED, FIRST_SEED + SEEDS)}))  # 39 ends during a term
 @pytest.mark.sweep
 def test_no_session_is_alive_when_the_mesh_ends_it(seed):
     loop = VirtualLoop()
