@@ -190,7 +190,7 @@ class AttemptGateway:
             return await flight.response()
         except asyncio.CancelledError:
             is_delayed = self.delay or flight.failure or self._writer.is_stalled or self._sender.waits(call.model)
-            reason = self.waiting or self.delay
+            reason = self.waiting or (self.delay and f"the client gave up while {self.delay}")
             if is_delayed and self._shell is not None:
                 self._count_failure(Unreachable(reason or "the command timed out during an outage"))
             elif is_delayed:

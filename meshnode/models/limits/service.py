@@ -27,7 +27,7 @@ from meshnode.mesh import Caller, Mesh, Request
 from meshnode.models.limits.abandoned_requests import AbandonedRequests
 from meshnode.models.limits.accounts import format_limit, format_limits, name_of, split_server
 from meshnode.models.limits.background_responses import BackgroundResponses
-from meshnode.models.limits.budget_delays import format_delay
+from meshnode.models.limits.budget_delays import BudgetDelays
 from meshnode.models.limits.budget_refusals import BudgetRefusals
 from meshnode.models.limits.caller_queues import CallerQueues
 from meshnode.models.limits.configured_limits import ConfiguredLimits
@@ -89,6 +89,7 @@ class LimitService:
         self.calendar = MeshCalendar(mesh)
         self.configured = ConfiguredLimits(mesh, self._no_leader)
         self._refusals = BudgetRefusals(mesh, self.calendar.synced_period)
+        self._delays = BudgetDelays()
         self._last_paid_s = -math.inf
         self._shares: Shares | None = None
         self._declaring: asyncio.Task[None] | None = None
@@ -322,9 +323,8 @@ class LimitService:
             if _is_of(runs, charge, account) and (rules := self.ledger.rules(account)) is not None:
                 room = self.room(account, rules)
                 enough = rules.money - room.left + (room.running + 1 + charge.behind) * worst_case
-                found[format_delay(account, rules, "which allows few requests of unknown cost", enough)] += (
-                    1 + charge.behind
-                )
+                why = "which allows few requests of unknown cost"
+                found[self._delays.describe(clock(), account, rules, why, enough)] += 1 + charge.behind
         return dict(found)
 
     @contextmanager
@@ -508,7 +508,7 @@ class LimitService:
         room, nodes = self.room(account, rules), max(1, len(self._budget(account, rules)[0].purses))
         requests = room.running + sum(1 + one.behind for one in self._futures if account in one.accounts)
         enough = max(rules.money - room.left + nodes * requests * charge.unlowered, 2 * rules.money)
-        return format_delay(account, rules, "which other requests have reserved", enough)
+        return self._delays.describe(clock(), account, rules, "which other requests have reserved", enough)
 
     def cut_short(self, charge: Charge, tokens: int) -> BudgetUsedUp:
         """Return the error for a response that needed more than the output tokens which its budgets covered."""

@@ -180,6 +180,26 @@ async def test_a_delay_is_reported_with_a_budget_that_ends_it(vendor):
         assert await answers == [200] * 32
 
 
+async def test_the_named_budget_does_not_shrink_with_the_queue(vendor, monkeypatch):
+    monkeypatch.setattr("meshnode.models.limits.budget_delays.REMEMBER_S", 600.0)
+    async with mesh(vendor.models) as nodes:
+        await set_budget(nodes, 0.1)
+        vendor.is_open.clear()
+        requests = [asyncio.create_task(ask(nodes[0], 200)) for _ in range(32)]
+
+        def waiting():
+            return nodes[0].models.limits.waiting(only_budgets=True)
+
+        await until(lambda: 0 < vendor.stub.in_flight == 32 - sum(waiting().values()))
+        (reason,) = waiting()
+        for request in requests[8:]:
+            request.cancel()
+        await until(lambda: 0 < sum(waiting().values()) <= 8)
+        assert list(waiting()) == [reason]
+        vendor.is_open.set()
+        await asyncio.wait(requests)
+
+
 async def test_a_budget_that_opens_while_a_request_waits_applies_to_it(vendor):
     async with mesh(vendor.models) as nodes:
         limits = nodes[0].models.limits
