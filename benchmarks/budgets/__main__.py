@@ -1,8 +1,8 @@
 """The time and the bill of concurrent requests to Claude under an ample budget, against the same without one.
 
-    python -m benchmarks.budgets [exec] [job] [evaluation] [dspy] [--requests N] [--threads N] [--factor N] [--seed N]
+    python -m benchmarks.budgets [exec] [job] [evaluation] [dspy] [--requests N] [--threads N] [--tokens N] [--factor N]
 
-Every request asks for 64,000 output tokens. Answers have 100 to 300; with long answers, three have 20 times as many.
+Every request asks for 64,000 output tokens. By default answers have 100 to 300; three long ones have 20 times as many.
 `exec` and the job are compared with the script alone. A script times its own requests, without its start-up, and an
 evaluation is timed whole. No vendor is called; see `vendor`.
 """
@@ -34,7 +34,7 @@ WAYS = ("exec", "job", "evaluation", "dspy")
 
 def write_rows(path, options, has_long_answers):
     rng = random.Random(options.seed)
-    tokens = [rng.randint(100, 300) for _ in range(options.requests)]
+    tokens = [rng.randint(options.tokens // 2, options.tokens * 3 // 2) for _ in range(options.requests)]
     for at in rng.sample(range(options.requests), 3 * has_long_answers):
         tokens[at] *= 20
     questions = (f"{'Background. ' * 50}Answer ticket {at} in {count} tokens." for at, count in enumerate(tokens))
@@ -99,6 +99,7 @@ async def main():
     parser.add_argument("ways", nargs="*")
     parser.add_argument("--requests", type=int, default=32)
     parser.add_argument("--threads", type=int, default=32)
+    parser.add_argument("--tokens", type=int, default=200, help="the mean length of an answer")
     parser.add_argument("--factor", type=float, default=20, help="the budget, as a multiple of the cost")
     parser.add_argument("--seed", type=int, default=1)
     options = parser.parse_args()
