@@ -10,7 +10,7 @@ import msgspec
 
 from consensus.machines.ledger import Rules
 from meshnode.core.config.models import ModelSettings
-from meshnode.errors import BudgetUsedUp, InvalidInput, Overloaded
+from meshnode.errors import BudgetUsedUp, Overloaded
 from meshnode.models.endpoints.billable import marked_held
 from meshnode.models.limits.accounts import accounts_of, name_of
 from meshnode.models.limits.leases import Charge
@@ -30,8 +30,8 @@ LEASE_WAIT_S = 1.0
 MAX_CALLERS = 256  # whose traffic an endpoint remembers
 
 
-class UnknownPrice(InvalidInput):
-    """A budget applies to a model without a price."""
+class UnknownPrice(Exception):
+    """A budget applies to a model without a price. The middleware turns this into a response."""
 
 
 class AdmittedRequest(msgspec.Struct):
@@ -200,7 +200,7 @@ class AdmissionControl:
         if not budgets or (self._price is None and self._allows_unpriced):
             return None
         if (reservations := self.reservations) is None:
-            raise UnknownPrice(self._server)
+            raise UnknownPrice
         profile = self._fitted(admission, budgets)
         if (risk := reservations.risk(profile)) != "none" and self.is_paid:
             room = min((self._limits.room(*one) for one in budgets), key=lambda room: room.left)

@@ -78,7 +78,7 @@ class NoModels:
     """An empty model service."""
 
     spending = SpendRecords(None)
-    limits = SimpleNamespace(period=lambda account, per: 0)
+    limits = SimpleNamespace(calendar=SimpleNamespace(period=lambda account, per: 0))
 
     def offers(self) -> list[Any]:
         return []
