@@ -2,6 +2,7 @@
 
 import copy
 import json
+import math
 import time
 from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime, timedelta
@@ -148,11 +149,11 @@ def test_the_checker_catches_planted_violations(world):
     assert rules_if(report, statuses=paused) == {"nodes disagree", "does not finish"}
     assert rules_if(report, spend=report.spend | {run.id: (0.0, 0.0)}) == {"reports differ"}
     assert rules_if(report, log="Traceback (most recent call last):") == {"traceback"}
-    later = datetime.now(UTC) + timedelta(hours=1)
-    death = json.dumps({"event": "node-2 died, or can't be reached", "timestamp": later.isoformat()})
+    yesterday = datetime.now(UTC) - timedelta(days=1)  # before any real fault or stall that could excuse it
+    death = json.dumps({"event": "node-2 died, or can't be reached", "timestamp": yesterday.isoformat()})
+    cut = Fault("cut", -math.inf, node="node-3", bystanders={run})
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(world, "stalls", [])
-        patch.setattr(world, "faults", [*world.faults, cut := Fault("cut", now, node="node-3", bystanders={run})])
+        patch.setattr(world, "faults", [*world.faults, cut])
         assert rules_if(report, log=death) == {"bystander declared dead"}
         patch.setattr(run, "budgets", [])
         assert "bystander pays again" not in rules_if(world.vendor, bill=[*bill, repeated])
