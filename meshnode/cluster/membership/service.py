@@ -468,7 +468,9 @@ class Membership:
             if isinstance(message, Exchange):
                 await self._exchange(peer, message, mesh_id)
                 return
-            timeout_s = self._settings.probe_interval_ticks * self._settings.tick_s
+            # Wait as long as the slowest probe: a late ack tells the detector that the member is slow, and not dead.
+            settings = self._settings
+            timeout_s = settings.probe_interval_ticks * settings.tick_s * max(1, settings.health_max)
             ack = await self._request(peer, ChannelPing(message), timeout_s=timeout_s)
             self._run(self._current_core().step(ack, ""))
         except MeshError as error:

@@ -57,6 +57,8 @@ class Mesh:
         self.peers: list[Peer] = []
         self.transport: Transport = transport
         self.tcp_blocked = False
+        self.tcp_delay_s = 0.0
+        self.answered: list[type] = []
         self._stack = AsyncExitStack()
 
     async def __aenter__(self) -> Mesh:
@@ -139,7 +141,7 @@ class Mesh:
         return asyncio.wait_for(self._carry(caller, target, message), timeout_s)
 
     async def _carry(self, caller: Peer, target: str, message: Request[Any]) -> Any:
-        await asyncio.sleep(0)
+        await asyncio.sleep(self.tcp_delay_s)
         member = caller.introduced.get(target)
         if member is None:
             raise Unreachable(f"{target} was not introduced to {caller.name}")
@@ -150,4 +152,5 @@ class Mesh:
         response = responder.membership.responders()[type(message)](
             encoded, Caller(caller.node_id, asyncio.get_running_loop().time() + 10)
         )
+        self.answered.append(type(message))
         return msgspec.msgpack.decode(msgspec.msgpack.encode(response), type=type(message).reply)

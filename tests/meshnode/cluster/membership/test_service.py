@@ -13,6 +13,7 @@ import pytest
 from channels.errors import AddressInUse
 from meshnode.cluster.membership.messages import (
     Alive,
+    ChannelPing,
     Gossip,
     JoinRejection,
     JoinRequest,
@@ -23,7 +24,7 @@ from meshnode.cluster.membership.messages import (
     encode,
 )
 from meshnode.cluster.membership.release_info import TAG, parse_release_info
-from meshnode.cluster.membership.settings import LAN
+from meshnode.cluster.membership.settings import LAN, LOCAL
 from meshnode.cluster.membership.tcp_transport import TcpTransport
 from meshnode.cluster.membership.udp_transport import PlainEnvelope, UdpTransport, open_socket
 from meshnode.cluster.security.datagram_encryption import SealedEnvelope, now_ms
@@ -202,6 +203,18 @@ async def test_node_with_clock_skew_joins_and_gossips_immediately(ahead_s: int) 
         # Only answered datagrams measure a round trip.
         pairs = [(one, other) for one in (a, b, c) for other in (a, b, c) if one is not other]
         await until(lambda: all(other.node_id in one.membership.round_trips() for one, other in pairs))
+
+
+async def test_a_slow_member_answers_pings_on_the_coordination_channel(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The failure detector allows a slow member more time, but only once it has seen a late ack."""
+    async with Mesh() as mesh:
+        await mesh.start("b", await mesh.start("a"))
+        await until(mesh.converged)
+        monkeypatch.setattr(UdpTransport, "send_to", lambda *_: None)
+        monkeypatch.setattr(UdpTransport, "send", lambda *_: None)
+        mesh.tcp_delay_s = 1.5 * LOCAL.probe_interval_ticks * LOCAL.tick_s
+        mesh.answered.clear()
+        await until(lambda: mesh.answered.count(ChannelPing) >= 4, "answers to pings")
 
 
 async def test_an_unreachable_seed_is_named_with_the_reason() -> None:
