@@ -189,6 +189,8 @@ class AttemptGateway:
         try:
             return await flight.response()
         except asyncio.CancelledError:
+            if self._interruption.error is not None:
+                raise  # the client did not give up; it is being stopped
             is_delayed = self.delay or flight.failure or self._writer.is_stalled or self._sender.waits(call.model)
             reason = self.waiting or (self.delay and f"the client gave up while {self.delay}")
             if is_delayed and self._shell is not None:
