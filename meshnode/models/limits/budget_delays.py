@@ -25,4 +25,4 @@ class BudgetDelays:
         step = 10 ** (len(str(enough)) - 1)
         amount = dollars(math.ceil(enough / step) * step / NANO)
         budget = f"the budget of {name_of(account)} ({format_limit(rules, 'money')})"
-        return f"{budget}, {why}; a budget of {amount} would not delay them"
+        return f"{budget}, {why}; a budget of {amount} would not delay them, and far less is often enough"
