@@ -49,9 +49,8 @@ class Vendor(http.server.BaseHTTPRequestHandler):
             )
             return
         choice = {"index": 0, "finish_reason": "stop", "message": {"content": f"answer {len(self.server.keys)}"}}
-        self.respond(
-            200, {"model": "gpt-4o", "choices": [choice], "usage": {"prompt_tokens": 1, "completion_tokens": 100}}
-        )
+        usage = {} if "no usage" in str(request) else {"usage": {"prompt_tokens": 1, "completion_tokens": 100}}
+        self.respond(200, {"model": "gpt-4o", "choices": [choice], **usage})
 
     def respond(self, status, body):
         self.send_response(status)
@@ -292,8 +291,28 @@ def test_a_delay_by_the_budget_is_announced_while_it_lasts(user):
     notice = process.stderr.readline()
     user.vendor.may_respond.set()
     assert notice.startswith("meshnode: waiting for the budget of run")
-    assert notice.endswith("USD would not delay them\n")
+    assert notice.endswith("USD would not delay them, and far less is often enough\n")
     assert process.communicate(timeout=60)[0] == "3\n"
+
+
+@pytest.mark.slow
+def test_requests_that_wait_when_the_budget_runs_out_are_not_reported_as_failed(user):
+    user.script("import concurrent.futures as f; list(f.ThreadPoolExecutor(8).map(ask, ['slowly'] * 8))")
+    process = user.start("meshnode exec --budget-usd 0.0035 -- python script.py")
+    assert process.stderr.readline().startswith("meshnode: waiting for the budget of run")
+    user.vendor.may_respond.set()
+    errors = process.communicate(timeout=60)[1]
+    assert "is used up" in errors
+    assert "requests failed" not in errors
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("command", ["exec --budget-usd 0.0035 -- python", "submit --here --budget-usd 0.0035"])
+def test_unconfirmed_spend_is_explained_when_it_stops_a_run(user, command):
+    user.script("[ask(f'no usage {number}') for number in range(9)]")
+    done = user.run(f"meshnode {command} script.py")
+    assert done.returncode == 1
+    assert "is unconfirmed: it was reserved for calls whose usage never arrived" in done.stderr
 
 
 @pytest.mark.slow

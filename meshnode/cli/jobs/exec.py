@@ -16,7 +16,7 @@ from meshnode.cli.common.options import budget_option, price_option
 from meshnode.cli.common.output import print_status
 from meshnode.cli.connection.flags import mesh_options, no_mesh_option
 from meshnode.cli.connection.mesh_connection import MeshConnection
-from meshnode.core.text.money import dollars
+from meshnode.core.text.money import dollars, explain_unconfirmed
 from meshnode.errors import AppError, BudgetUsedUp, JoinError, MeshError, NoLeader, Unreachable
 
 if TYPE_CHECKING:
@@ -79,6 +79,8 @@ def exec_command(words: tuple[str, ...], node: MeshConnection, **options: Any) -
         raise MeshError(f"{problem}; to run the command without the mesh and its limits, add --no-mesh") from None
     _report(result, spent, options["budget_usd"])
     if command.ending is None:
+        if spent and spent.unconfirmed_usd:
+            _say(explain_unconfirmed(spent.unconfirmed_usd))
         _say(f"error: the command was stopped: {error}")
         _print_continuation(result, needed_usd, words, options, node)
     elif error and (not isinstance(error, AppError) or result.totals.failed or command.ending.code in (126, 127)):

@@ -19,7 +19,7 @@ from meshnode.cli.common.output import print_json, print_pairs, print_status, pr
 from meshnode.cli.connection.http_client import get, get_chunks, get_lines
 from meshnode.cli.connection.mesh_connection import MeshConnection
 from meshnode.cli.connection.reconnection import pause_before_retry
-from meshnode.core.text.money import dollars
+from meshnode.core.text.money import dollars, explain_unconfirmed
 from meshnode.core.text.terminal_escaping import visible
 from meshnode.errors import InvalidInput, MeshError, Unreachable
 from meshnode.jobs.receipt import economy_hint, receipt_pairs
@@ -132,11 +132,16 @@ def wait_for_job(
         write_output("".join(tail.splitlines(keepends=True)[-20:]), sys.stderr)
     advice = {
         "failed": f"after fixing it, keep its responses with `meshnode submit --reuse {run} …`",
-        "paused": f"continue with `meshnode runs resume {run}`, and --budget-usd for a new total",
+        "paused": resume_advice(run),
     }.get(status["status"], "")
     shown = ("status", "reason", "score", "spent_usd", "unconfirmed_usd", "spend_lacks")
     outcome = {name: status.get(name) for name in shown}
     finish_job(result | outcome, saved, "" if result.get("needs_option") else advice, as_json=as_json)
+
+
+def resume_advice(run: str) -> str:
+    """Say how to continue a paused job or sweep."""
+    return f"continue with `meshnode runs resume {run}`; if its budget is used up, add --budget-usd with a higher total"
 
 
 def save_results(result: Mapping[str, Any], node: MeshConnection, out: Path) -> dict[str, Path]:
@@ -204,6 +209,8 @@ def finish_job(
     if not as_json and (hint := economy_hint(result.get("receipt", {}))):
         print_status(hint)
     if result["status"] != "done":
+        if result.get("unconfirmed_usd"):
+            print_status(explain_unconfirmed(result["unconfirmed_usd"]))
         reason = f": {result['reason']}" if result["reason"] else ""
         print_status(f"error: job {result['run']} {result['status']}{reason}{'; ' if advice else ''}{advice}")
         click.get_current_context().exit(code or (result["status"] == "failed" and result["exit_code"]) or 1)

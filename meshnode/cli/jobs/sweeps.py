@@ -10,9 +10,9 @@ import click
 from meshnode.cli.common.output import brief, print_json, print_pairs, print_status, print_table
 from meshnode.cli.connection.http_client import UPLOAD_S, get
 from meshnode.cli.connection.mesh_connection import MeshConnection
-from meshnode.cli.jobs.output import get_with_retries, save_results
+from meshnode.cli.jobs.output import get_with_retries, resume_advice, save_results
 from meshnode.cli.runs.detached import format_run_spend
-from meshnode.core.text.money import dollars
+from meshnode.core.text.money import dollars, explain_unconfirmed
 from meshnode.errors import MeshError
 
 MAX_REASONS = 10
@@ -74,7 +74,9 @@ def wait_for_sweep(sweep: str, node: MeshConnection, out: Path | None, *, as_jso
     if left := missing + sum(one["status"] != "done" for one in table["members"]):
         advice = f"`meshnode logs RUN` has a job's output, and `meshnode submit --reuse {sweep} …` keeps the responses"
         if table["status"] == "paused" and not missing:
-            advice = f"continue with `meshnode runs resume {sweep}`, and --budget-usd for a new total"
+            advice = resume_advice(sweep)
+        if table.get("unconfirmed_usd"):
+            print_status(explain_unconfirmed(table["unconfirmed_usd"]))
         print_status(f"error: {left} of {len(table['members']) + missing} jobs did not succeed; {advice}")
     if left or not is_saved:
         click.get_current_context().exit(1)

@@ -11,7 +11,7 @@ from meshnode.cli.common.output import print_json, print_status, print_table
 from meshnode.cli.connection.flags import mesh_options
 from meshnode.cli.connection.http_client import get, post
 from meshnode.cli.connection.mesh_connection import MeshConnection
-from meshnode.core.text.money import amount, dollars
+from meshnode.core.text.money import amount, dollars, explain_unconfirmed
 
 
 @click.command()
@@ -87,10 +87,7 @@ def spend(node: MeshConnection, as_json: bool, by: str, since: str | None) -> No
         if unpriced := sum(one["unpriced_calls"] for one in found):
             print_status(f"{unpriced} calls used models without a known price: set price_input and price_output")
         if unconfirmed := sum(one.get("unconfirmed_usd", 0.0) for one in found):
-            print_status(
-                f"a further {dollars(unconfirmed)} is unconfirmed: it was reserved for calls whose usage never "
-                "arrived, or by a node that was then killed, and counts against budgets"
-            )
+            print_status(explain_unconfirmed(unconfirmed))
     else:
         print_status("no model was called in that period")
     members = [] if as_json else get(node, "/members")

@@ -11,7 +11,7 @@ import click
 
 from meshnode.cli.common.output import failure_pairs, print_json, print_pairs, print_status
 from meshnode.cli.connection.mesh_connection import MeshConnection
-from meshnode.core.text.money import dollars
+from meshnode.core.text.money import dollars, explain_unconfirmed
 
 if TYPE_CHECKING:
     from meshnode.cli.evaluate.execution import ProgramClient
@@ -108,6 +108,8 @@ def print_run_status(status: Mapping[str, Any], *, as_json: bool) -> None:
             "copies": " and ".join(copies) if len(copies) > 1 else f"one copy, in the run store of {copies[0]}",
         }
     )
+    if status["status"] == "paused" and status.get("unconfirmed_usd"):
+        print_status(explain_unconfirmed(status["unconfirmed_usd"]))
 
 
 def format_score(status: Mapping[str, Any]) -> str | None:

@@ -23,3 +23,11 @@ def distinct_dollars(larger: float, smaller: float) -> tuple[str, str]:
 def dollars(usd: float) -> str:
     """Format an amount followed by "USD"."""
     return f"{amount(usd)} USD"
+
+
+def explain_unconfirmed(usd: float) -> str:
+    """Say what an amount of unconfirmed spend is."""
+    return (
+        f"a further {dollars(usd)} is unconfirmed: it was reserved for calls whose usage never arrived, "
+        "or by a node that was then killed, and counts against budgets"
+    )
