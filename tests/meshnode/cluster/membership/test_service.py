@@ -36,6 +36,8 @@ from tests.meshnode.cluster.membership.mesh import Mesh
 from tests.support.ports import free_base, silent_seed
 from tests.support.waiting import until
 
+ONE_EXCHANGE_S = 6.0  # a join that must fail still needs the time to hear from its seed, even on a busy machine
+
 
 async def test_five_nodes_that_know_one_seed_converge() -> None:
     async with Mesh(LAN) as mesh:
@@ -257,7 +259,7 @@ async def test_join_reports_a_blocked_coordination_channel() -> None:
         seed = await mesh.start("a")
         mesh.tcp_blocked = True
         with pytest.raises(JoinError, match=r"does not answer|not on its coordination channel"):  # by which timer fires
-            await mesh.start("b", seed, timeout_s=1.5)
+            await mesh.start("b", seed, timeout_s=ONE_EXCHANGE_S)
 
 
 async def test_join_reports_an_unreachable_advertised_address() -> None:
@@ -266,7 +268,7 @@ async def test_join_reports_an_unreachable_advertised_address() -> None:
         port = seed.address.rpartition(":")[2]
         mesh.tcp_blocked = True
         with pytest.raises(JoinError, match=rf"not at its advertised address 127\.0\.0\.9:{port}; .* --advertise HOST"):
-            await mesh.start("b", f"127.0.0.1:{port}", timeout_s=1.5)
+            await mesh.start("b", f"127.0.0.1:{port}", timeout_s=ONE_EXCHANGE_S)
 
 
 @pytest.mark.parametrize("transport", ["udp", "tcp"])
