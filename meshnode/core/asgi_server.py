@@ -23,8 +23,8 @@ class Acceptor(Protocol):
         """Start connecting clients to protocols from `factory`."""
         ...
 
-    def close(self) -> None:
-        """Stop accepting."""
+    async def close(self) -> None:
+        """Stop accepting, and wait until every accepted connection has its protocol or is closed."""
         ...
 
 
@@ -97,7 +97,7 @@ class _EventDrivenServer(uvicorn.Server):
 
     async def shutdown(self, sockets: list[socket.socket] | None = None) -> None:
         if self._acceptor is not None:
-            self._acceptor.close()
+            await self._acceptor.close()
         for server in self.servers:
             server.close()
         for listener in sockets or ():

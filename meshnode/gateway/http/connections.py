@@ -45,25 +45,31 @@ class Connections:
         self._sweeps = 0
         self._sweeper: asyncio.TimerHandle | None = None
         self._listener: socket.socket | None = None
+        self._is_tls = False
         self.large_headers: set[IdleConnection] = set()
 
     def serve(self, listener: socket.socket, factory: Callable[[], Any], tls: ssl.SSLContext | None) -> None:
         """Accept connections until `close`. Each protocol from `factory` must report its state to this object."""
         self._loop = asyncio.get_running_loop()
-        self._listener = listener
+        self._listener, self._is_tls = listener, tls is not None
         self._connect = partial(self._loop.connect_accepted_socket, factory, ssl=tls)
         listener.setblocking(False)
         listener.listen(_BACKLOG)
         self._start_accepting()
 
-    def close(self) -> None:
-        """Stop accepting, and abort the connections that are still opening."""
+    async def close(self) -> None:
+        """Stop accepting, and wait until no connection is still opening. TLS handshakes are aborted."""
         listener, self._listener = self._listener, None
         if listener is not None:
             self._loop.remove_reader(listener)
             listener.close()
-        for connection in [one for one in self._open if isinstance(one, _Opening)]:
+        opening = [one for one in self._open if isinstance(one, _Opening)]
+        # A plain connection opens within a few iterations. If it were cancelled, uvloop could still start its request,
+        # and would then close it without telling the protocol.
+        for connection in opening if self._is_tls else ():
             connection.abort()
+        if opening:
+            await asyncio.wait([one.task for one in opening])
 
     def mark_idle(self, connection: IdleConnection) -> None:
         """Register a connection if it is new, and restart its header timeout."""
@@ -125,11 +131,11 @@ class _Opening:
     def __init__(self, connections: Connections, client: socket.socket, connect: Callable[..., Any]) -> None:
         self._connections = connections
         self._client = client
-        self._task: asyncio.Task[Any] = asyncio.create_task(connect(sock=client))
-        self._task.add_done_callback(self._on_done)
+        self.task: asyncio.Task[Any] = asyncio.create_task(connect(sock=client))
+        self.task.add_done_callback(self._on_done)
 
     def abort(self) -> None:
-        self._task.cancel()
+        self.task.cancel()
 
     expire = abort
 

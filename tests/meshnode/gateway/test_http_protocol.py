@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import socket
 from collections.abc import AsyncIterator
 from typing import Any
 
 import pytest
+import uvloop
 
 from meshnode.gateway.http.protocol import MAX_HEAD, client_of
 from meshnode.gateway.http.server import HttpServer, listen
@@ -99,3 +101,22 @@ async def test_http2_upgrade_offer_is_ignored(client: Any) -> None:
             b"http2-settings: AAMAAABk\r\ncontent-length: 5\r\n\r\nhello"
         )
         assert await read_response(reader) == (b"HTTP/1.1 200 OK", b"5")
+
+
+@pytest.mark.parametrize("iterations", range(8))
+def test_no_request_outlives_a_server_that_closes_while_it_accepts(iterations: int, caplog: Any) -> None:
+    async def close_after_iterations() -> None:
+        server = HttpServer(Echo(), listen("127.0.0.1", 0))
+        await server.start()
+        host, port = server.address.rsplit(":", 1)
+        with socket.create_connection((host, int(port))) as client:
+            client.sendall(b"GET /hang HTTP/1.1\r\nhost: x\r\n\r\n")
+            for _ in range(iterations):
+                await asyncio.sleep(0)
+            await server.close()
+            for _ in range(8):
+                await asyncio.sleep(0)
+            assert asyncio.all_tasks() == {asyncio.current_task()}
+
+    uvloop.run(close_after_iterations())
+    assert not [one for one in caplog.records if one.exc_info]
