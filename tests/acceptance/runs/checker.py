@@ -167,7 +167,7 @@ def _of_membership(world, reports):
     for node, report in reports.items():
         for line in re.findall(r"\{.* died, or can't be reached.*", report.log):
             entry = json.loads(line)
-            at = datetime.fromisoformat(entry["timestamp"]).timestamp() - time.time() + time.monotonic()
+            at = world.clocks.to_monotonic(datetime.fromisoformat(entry["timestamp"]).timestamp())
             troubled = {one.node for one in outages if one.at < at < one.until + DETECTION_S}
             if not troubled & {None, node} and set(re.findall(r"node-\d+", entry["event"])) - troubled:
                 yield "bystander declared dead", f"{node}: {line}"

@@ -24,6 +24,7 @@ from meshnode.testing import Cluster
 from tests.acceptance.runs.network import CLIENT, USERS, NetworkCluster
 from tests.acceptance.runs.project import script
 from tests.acceptance.runs.vendor import Vendor
+from tests.support.clock_history import ClockHistory
 from tests.support.internals import http_target, node_behind, run_on
 
 PROJECT = Path(script.__file__).parent
@@ -119,12 +120,14 @@ class World:
     """pushes: the version of each push, or None if unacknowledged. writes: each acknowledged (version, value).
 
     stalls: the times at which a node was unresponsive, if only because the machine was busy.
+    All times are monotonic. `clocks` converts those of the nodes' logs.
     """
 
     def __init__(self, cluster, vendor, network=None):
         self.cluster, self.vendor, self.network = cluster, vendor, network
         self.runs, self.faults, self.pushes, self.writes, self.stalls = [], [], [], [], []
         self.changed_at = []  # when each push or write had ended, which may change a program's results
+        self.clocks = ClockHistory()
         self._naming = threading.Lock()
         with network.inside(CLIENT) if network else nullcontext():
             self._client = cluster.connect(log_level="error", bind=self.address(CLIENT))
@@ -260,6 +263,7 @@ def running_world(latency_s=0.0, network=None, **settings):
             world = World(cluster, vendor, network)
             for node in cluster.names:
                 threading.Thread(target=world.record_stalls, args=(node, stop), daemon=True).start()
+            threading.Thread(target=world.clocks.record_until, args=(stop,), daemon=True).start()
             try:
                 yield world
             finally:
