@@ -15,7 +15,7 @@ import structlog
 
 from meshnode.core.backoff import backoff_delay
 from meshnode.core.text.json_text import to_json
-from meshnode.core.text.money import dollars
+from meshnode.core.text.money import dollars, plus_unconfirmed
 from meshnode.detached.status import RunStatus
 from meshnode.errors import ConfigError, InvalidInput, MeshError
 from meshnode.evaluation.options import NO_METRIC
@@ -58,7 +58,7 @@ def message_of(status: RunStatus) -> dict[str, Any]:
     if status.failed:
         figures.append(f"{status.failed:,} rows failed")
     if status.spent_usd is not None:
-        unconfirmed = f" (plus {dollars(status.unconfirmed_usd)} unconfirmed)" if status.unconfirmed_usd else ""
+        unconfirmed = plus_unconfirmed(status.unconfirmed_usd)
         figures.append(f"spent {'at least ' if status.spend_lacks else ''}{dollars(status.spent_usd)}{unconfirmed}")
     lines = [
         f"meshnode run {title} of {status.program} {headline}" + (f": {status.reason}" if status.reason else ""),

@@ -16,7 +16,7 @@ from meshnode.cli.common.options import budget_option, price_option
 from meshnode.cli.common.output import print_status
 from meshnode.cli.connection.flags import mesh_options, no_mesh_option
 from meshnode.cli.connection.mesh_connection import MeshConnection
-from meshnode.core.text.money import dollars, explain_unconfirmed
+from meshnode.core.text.money import dollars, explain_unconfirmed, plus_unconfirmed
 from meshnode.errors import AppError, BudgetUsedUp, JoinError, MeshError, NoLeader, Unreachable
 
 if TYPE_CHECKING:
@@ -123,8 +123,7 @@ def _report(result: JobResult, spent: Spent | None, budget_usd: float | None) ->
         _say(f"warning: {totals.failed:,} of {sent:,} model requests failed; the first: {totals.first_error}")
     replayed = f", {replay.replayed:,} of {replay.recorded:,} replayed" if replay.recorded else ""
     masked = f" ({replay.masked:,} with another time or id)" if replay.masked else ""
-    cost = dollars(spent.usd if spent else 0.0)
-    cost += f" (plus {dollars(spent.unconfirmed_usd)} unconfirmed)" if spent and spent.unconfirmed_usd else ""
+    cost = dollars(spent.usd) + plus_unconfirmed(spent.unconfirmed_usd) if spent else dollars(0.0)
     limit = "with no budget" if budget_usd is None else f"of {dollars(budget_usd)}"
     new = f"{replay.requested:,} new response{'s' * (replay.requested != 1)}"
     _say(f"run {result.run}: {new}{replayed}{masked}; spent {cost} {limit}")

@@ -11,7 +11,7 @@ import click
 
 from meshnode.cli.common.output import failure_pairs, print_json, print_pairs, print_status
 from meshnode.cli.connection.mesh_connection import MeshConnection
-from meshnode.core.text.money import dollars, explain_unconfirmed
+from meshnode.core.text.money import dollars, explain_unconfirmed, plus_unconfirmed
 
 if TYPE_CHECKING:
     from meshnode.cli.evaluate.execution import ProgramClient
@@ -129,7 +129,7 @@ def format_run_spend(status: Mapping[str, Any]) -> str | None:
         (
             "at least " if status.get("spend_lacks") else "",
             dollars(spent or 0.0),
-            f" (plus {dollars(unconfirmed)} unconfirmed)" if unconfirmed else "",
+            plus_unconfirmed(unconfirmed),
             f" of {dollars(budget)}" if budget else "",
         )
     )

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 from meshnode.cli.common.output import CELL, brief, print_json_list, print_line, print_pairs, print_status, print_table
 from meshnode.core.logs import is_new_warning
 from meshnode.core.text.json_text import to_json
-from meshnode.core.text.money import dollars
+from meshnode.core.text.money import dollars, plus_unconfirmed
 from meshnode.evaluation.conditions import measurement_warnings
 from meshnode.evaluation.table_export import error_line, line_of, plain
 
@@ -203,6 +203,5 @@ def format_spend(spent: Mapping[str, Any]) -> str:
     cost = dollars(spent["usd"])
     if unpriced:
         cost = "the price is not known" if unpriced == calls else f"{cost} and {unpriced:,} calls without a known price"
-    if unconfirmed := spent.get("unconfirmed_usd"):
-        cost = f"{cost} (plus {dollars(unconfirmed)} unconfirmed)"
+    cost += plus_unconfirmed(spent.get("unconfirmed_usd"))
     return f"{cost}, {calls:,} calls, {tokens:,} tokens"

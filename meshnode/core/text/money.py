@@ -25,6 +25,11 @@ def dollars(usd: float) -> str:
     return f"{amount(usd)} USD"
 
 
+def plus_unconfirmed(usd: float | None) -> str:
+    """Return the text that follows an amount spent, or an empty string if nothing is unconfirmed."""
+    return f" (plus {dollars(usd)} unconfirmed)" if usd else ""
+
+
 def explain_unconfirmed(usd: float) -> str:
     """Say what an amount of unconfirmed spend is."""
     return (
