@@ -204,7 +204,9 @@ class CopyCensus:
     async def wait_until_replaced(self, node: str) -> None:
         """Wait until the runs of an absent node no longer depend on its disk. Raises Unreachable if some still do."""
         await self.ask_all()
-        own = {one.run_id for copies, runs in self._by_copies().items() for one in runs if _lists(copies, node)}
+        # A repair stops listing the absent copy before it makes a new one, so any run with one copy may be affected.
+        by_copies = self._by_copies().items()
+        own = {one.run_id for copies, runs in by_copies for one in runs if len(copies) == 1 or _lists(copies, node)}
         left = await self.wait_for_copies(lambda: [one for one in self.repairable() if one.run_id in own])
         groups = (one for one in self.groups() if not one.count and _lists(one.records[0].copies, node))
         name = node_name(self._mesh, node)
@@ -215,8 +217,8 @@ class CopyCensus:
             )
         if left:
             raise Unreachable(
-                f"{name} has no vote now, but {len(left):,} of its runs, such as {left[-1].run_id}, could not be "
-                f"copied again; keep its disk, and see `meshnode health`"
+                f"{name} has no vote now, but {len(left):,} runs that it may have held, such as {left[-1].run_id}, "
+                f"could not be copied again; keep its disk, and see `meshnode health`"
             )
 
     async def _is_copying(self, records: Sequence[RunRecord]) -> bool:

@@ -50,7 +50,7 @@ async def change_configuration(request: Request) -> Response:
         raise NoLeader("no leader is known; retry", retry_after_s=1.0)
     if target in replicas or target not in absent:
         await node.mesh.request(leader, RaftAdminRequest(body.op, target), timeout_s=10.0)
-    if copies is not None and target in copies.holders():
+    if copies is not None:
         await copies.wait_until_replaced(target)
     if body.op == "remove" and target in members:
         node.absent_servers.discard(members[target].name)

@@ -72,7 +72,8 @@ async def test_a_run_that_cannot_be_copied_does_not_block_readiness(lab, monkeyp
     assert b.health()["copies"]["status"] == "degraded"
 
 
-async def test_a_slow_copy_of_a_running_run_delays_readiness_until_it_is_complete(lab, monkeypatch):
+def hold_copying(monkeypatch):
+    """Return an event that is set when a copy begins, and one that lets it continue."""
     backfill, began, may_end = CopyWriter._backfill, asyncio.Event(), asyncio.Event()
 
     async def slow_backfill(*arguments):
@@ -81,6 +82,11 @@ async def test_a_slow_copy_of_a_running_run_delays_readiness_until_it_is_complet
         await backfill(*arguments)
 
     monkeypatch.setattr(CopyWriter, "_backfill", slow_backfill)
+    return began, may_end
+
+
+async def test_a_slow_copy_of_a_running_run_delays_readiness_until_it_is_complete(lab, monkeypatch):
+    began, may_end = hold_copying(monkeypatch)
     run = await (await start(lab, "a")).detached.evaluate("echo", EXAMPLES)
     b = await lab.start("b", data_dir=lab.folder / "b")
     await began.wait()
@@ -91,6 +97,27 @@ async def test_a_slow_copy_of_a_running_run_delays_readiness_until_it_is_complet
     await until(lambda: why_not_ready(b) is None)
     await until(lambda: copies(lab, run) == ["a", "b"])
     lab.gate.set()
+
+
+async def test_a_removal_waits_for_a_copy_that_has_already_begun(lab, monkeypatch):
+    monkeypatch.setattr("meshnode.detached.redundancy.LOST_S", 1.0)
+    a = await start(lab, "a")
+    b = (await lab.start("b", voter="never")).node_id
+    await until(lambda: len(a.members()) == 2)
+    run = await finished(a)
+    await until(lambda: copies(lab, run) == ["a", "b"])
+    await lab.start("c", voter="never")
+    await until(lambda: len(a.members()) == 3)
+    began, may_end = hold_copying(monkeypatch)
+    await lab.nodes.crash("b")
+    await began.wait()
+    assert copies(lab, run) == ["a"]
+    removal = asyncio.create_task(a.detached.redundancy.census.wait_until_replaced(b))
+    await asyncio.wait([removal], timeout=8 * WAIT_S)
+    assert not removal.done()
+    may_end.set()
+    await removal
+    assert copies(lab, run) == ["a", "c"]
 
 
 async def test_a_removal_waits_for_new_copies_and_fails_while_the_disk_is_needed(lab, monkeypatch):
