@@ -219,9 +219,12 @@ def test_job_pauses_when_its_budget_rejects_a_remote_programs_request(lab, vendo
     assert (paused["status"], paused["exit_code"]) == ("paused", None), lab.command("logs", run).stdout
     assert "budget" in paused["reason"]
     assert 0 < model.billed(vendor) < 10
-    lab.command("runs", "resume", run, "--budget-usd", "5")
+    assert f"`meshnode runs status {run}" in lab.command("runs", "show", run).stderr
+    assert "already charged" in lab.command("runs", "resume", run, "--budget-usd", "0.000001").stderr
+    assert lab.command("runs", "wait", run, "--json", check=False)["status"] == "paused"
+    assert "already charged" not in lab.command("runs", "resume", run, "--budget-usd", "5").stderr
     done = lab.command("runs", "wait", run, "--json")
-    assert (done["status"], done["attempts"], model.billed(vendor)) == ("done", 2, 10)
+    assert (done["status"], done["attempts"], model.billed(vendor)) == ("done", 3, 10)
     assert done["spent_usd"] > paused["spent_usd"] > 0
     assert "score 100" in lab.command("logs", run).stdout
 

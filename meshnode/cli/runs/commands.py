@@ -336,6 +336,8 @@ def _print(
             for one in models
         )
         print_table(("model", "#USD", "#calls", "#failed", "#tokens in", "#tokens out"), rows)
+        if run.kind == "job" and run.settings.get("detached"):
+            print_status(f"the table counts stored responses only; `meshnode runs status {run.run_id}` has all spend")
     if trials:
         print_trials(trials)
     if len({score for _, score in curve}) > 1:  # a constant score is not worth plotting

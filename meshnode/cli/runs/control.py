@@ -28,6 +28,7 @@ from meshnode.cli.optimize.selection_report import report_selection, round_view
 from meshnode.cli.optimize.view import live_view, print_view
 from meshnode.cli.runs.detached import format_run_spend, format_score, print_run_status
 from meshnode.cli.runs.lookup import Target, resolve
+from meshnode.core.text.money import dollars
 from meshnode.errors import InvalidInput, MeshError, error_of
 
 LISTED = 15
@@ -195,7 +196,13 @@ def resume(
         body["budget_usd"] = budget
     else:
         body |= {"budget": budget, "retry_failed": retry_failed}  # earlier releases know only this spelling
-    _control("resume", run, target, node, body, as_json=as_json)
+    after = _control("resume", run, target, node, body, as_json=as_json)
+    charged = (after.get("spent_usd") or 0.0) + (after.get("unconfirmed_usd") or 0.0)
+    if budget is not None and charged and budget <= charged:
+        print_status(
+            f"warning: --budget-usd is the run's total, and {dollars(charged)} is already charged to it; "
+            "if it pauses again, resume it with more than that"
+        )
 
 
 @click.command()
@@ -210,11 +217,12 @@ def delete(run: str, node: MeshConnection, as_json: bool) -> None:
 COMMANDS = (status, wait, cancel, pause, resume, delete)
 
 
-def _control(action: str, run: str, target: Target, node: MeshConnection, body: Any = None, *, as_json: bool) -> None:
-    """Apply an action to a detached run or to all members of a sweep, and print the outcome."""
+def _control(action: str, run: str, target: Target, node: MeshConnection, body: Any = None, *, as_json: bool) -> Any:
+    """Apply an action to a detached run or to all members of a sweep. Print the outcome, and return it."""
     if target.form == "sweep":
-        print_sweep(post(node, f"/sweeps/{target.run}/{action}", body, timeout_s=UPLOAD_S), as_json=as_json)
-        return
+        after = post(node, f"/sweeps/{target.run}/{action}", body, timeout_s=UPLOAD_S)
+        print_sweep(after, as_json=as_json)
+        return after
     is_discard = (target.form, action) == ("upload", "delete")
     path = f"/data/runs/{target.run}/discard" if is_discard else f"{_detached_path(run, target)}/{action}"
     after = post(node, path, body)
@@ -222,6 +230,7 @@ def _control(action: str, run: str, target: Target, node: MeshConnection, body: 
         print_status(f"deleted run {after['run']}")
     else:
         print_run_status(after, as_json=as_json)
+    return after
 
 
 def _cancel_selection(run_id: str, node: MeshConnection) -> bool:
