@@ -92,8 +92,8 @@ def spend(node: MeshConnection, as_json: bool, by: str, since: str | None) -> No
         print_status("no model was called in that period")
     members = [] if as_json else get(node, "/members")
     live = {one["name"] for one in members if one["state"] == "alive"}
-    absent = (one["name"] for one in members if one["role"] == "node" and one["state"] not in ("alive", "left"))
-    if down := [f"the former {name}" if name in live else name for name in absent]:
+    absent = {one["name"] for one in members if one["role"] == "node" and one["state"] not in ("alive", "left")}
+    if down := [f"the former {name}" if name in live else name for name in sorted(absent)]:
         print_status(f"this is a lower bound: it may lack the last records of {', '.join(down[:5])}")
 
 

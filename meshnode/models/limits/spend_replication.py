@@ -292,7 +292,8 @@ def unreachable_sources(mesh: Mesh) -> list[str]:
     """Return the names of the nodes whose last records may be missing, which makes a total a lower bound."""
     nodes = [one for one in mesh.members() if one.role == "node" and one.state != "left"]
     live = {one.name for one in nodes if one.state == "alive"}
-    return sorted(f"the former {one.name}" if one.name in live else one.name for one in nodes if one.state != "alive")
+    absent = {one.name for one in nodes if one.state != "alive"}
+    return sorted(f"the former {name}" if name in live else name for name in absent)
 
 
 async def mesh_spend(mesh: Mesh, nodes: Iterable[str], query: GetSpend, timeout_s: float) -> list[SpendTotal]:
