@@ -54,6 +54,7 @@ SINCE: dict[type, int] = {
     rounds.SubmitLarge: 6,
     Json: 6,  # as the initial value of a Register
     runs.ChargeRun: 7,
+    runs.EndRetry: 7,
 }
 
 #: The format from which a fenced write is rejected if its session has ended.

@@ -189,6 +189,12 @@ class ChargeRun(msgspec.Struct, array_like=True, frozen=True, tag="run.charge"):
     spent: int
 
 
+class EndRetry(msgspec.Struct, array_like=True, frozen=True, tag="run.end_retry"):
+    """Cancel the retry of a run that had finished. It is queued once more, so that its owner summarizes its rows."""
+
+    run_id: str
+
+
 Command: TypeAlias = (
     CreateRun
     | CreateSweepMember
@@ -199,8 +205,9 @@ Command: TypeAlias = (
     | ControlRun
     | AdoptRun
     | ChargeRun
+    | EndRetry
 )
-COMMANDS = (CreateRun, ClaimRun, SetCopies, ReportRun, ControlRun, AdoptRun, ChargeRun)
+COMMANDS = (CreateRun, ClaimRun, SetCopies, ReportRun, ControlRun, AdoptRun, ChargeRun, EndRetry)
 
 
 class RunRecords:
@@ -346,6 +353,12 @@ class RunRecords:
             return "there is no such run"
         if isinstance(command, ChargeRun):
             return "this run was deleted" if self.is_deleted(record.run_id) else record
+        if isinstance(command, EndRetry):
+            if record.status not in (*UNFINISHED, "failed"):
+                return f"cannot cancel a run that is {record.status}"
+            if record.status in ACTIVE and not record.retry_failed:
+                return record
+            return replace(record, status="queued", reason="", retry_failed=False)
         if not isinstance(command, ControlRun):
             return _apply_fenced(record, command)
         allowed, status = _TRANSITIONS[command.action]

@@ -12,7 +12,7 @@ from typing import Any, Unpack
 import msgspec
 import structlog
 
-from consensus.machines.runs import ACTIVE, UNFINISHED, Action, ControlRun, RunRecord, Status
+from consensus.machines.runs import ACTIVE, UNFINISHED, Action, ControlRun, EndRetry, RunRecord, Status
 from meshnode.cluster.security.keyring import KeyRing
 from meshnode.core.audit import current_actor, current_user
 from meshnode.core.host.setup_advice import set_price
@@ -34,7 +34,7 @@ from meshnode.detached.run_traits import RunTraits
 from meshnode.detached.shipment import Shipment, Uploads
 from meshnode.detached.status import POLL_S, catch_up, node_name, outage_error, poll_owner, status_of
 from meshnode.detached.status import RunStatus as RunStatus
-from meshnode.detached.stored_status import STATUS_PART, StoredStatus, status_in
+from meshnode.detached.stored_status import STATUS_PART, StoredStatus, part_in, status_in
 from meshnode.detached.submission import Submitter
 from meshnode.detached.transfer import all_read_chunks, fetch_intact
 from meshnode.errors import BudgetUsedUp, InvalidInput, MeshError, MeshTimeout, NoLeader, StorageError, Unreachable
@@ -62,6 +62,7 @@ log = structlog.get_logger("meshnode.detached")
 
 WAIT_S = 0.05  # between requests to an owner that is stopping a run
 READ_S = 10.0
+END_RETRY_S = 15.0  # how long a cancel waits for the rows in flight and the new summary
 DETAILED = 20  # a list shows the failures of this many of the newest runs, and of all unfinished ones
 
 
@@ -291,7 +292,18 @@ class RunHandle:
             yield finished
 
     async def cancel(self) -> None:
-        """Cancel the run permanently. Its finished rows are kept."""
+        """Cancel the run permanently. Its finished rows are kept. Of a run that had finished, only the retry ends."""
+        if self._kind and self._kind.retries_rows and await self._has_finished_before():
+            try:
+                await self._mesh.state.propose(EndRetry(self.id))
+            except InvalidInput as error:
+                if error.reason != Reason.NEEDS_UPGRADE:
+                    raise
+            else:
+                await self._wake_owner()
+                with suppress(MeshTimeout):
+                    await self._wait_until_inactive(END_RETRY_S)
+                return
         await self._control("cancel")
 
     async def pause(self) -> None:
@@ -323,6 +335,16 @@ class RunHandle:
     async def delete(self) -> None:
         """Delete all copies of a run that is not active. Nodes that are down delete theirs when they return."""
         await self._control("delete")
+
+    async def _has_finished_before(self) -> bool:
+        """Return whether the run has a result. Only for a retry is that worth an error if its copies are down."""
+        await self._mesh.state.barrier("linearizable")
+        if (record := self._record()).status not in (*UNFINISHED, "failed"):
+            return False
+        with suppress(*(() if record.retry_failed else (MeshError, TimeoutError))):
+            async with asyncio.timeout(None if record.retry_failed else POLL_S):
+                return part_in(await self._read("parts", RESULT - 1), RESULT) is not None
+        return False
 
     async def _add_prices(self, prices: Mapping[str, tuple[float, float]]) -> None:
         raise InvalidInput(f"only a job takes prices; {set_price(min(prices))}")

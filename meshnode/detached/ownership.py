@@ -83,6 +83,7 @@ class _Owned:
     progress: LiveProgress
     wind_down: WindDown
     is_executing: bool
+    is_retry: bool
     refusals: Sequence[BudgetRefusal] = ()
 
     def stop(self, grace_s: float) -> None:
@@ -97,7 +98,8 @@ class _Owned:
             self.writer.is_lost = True
             self.stop(0.0)
         elif record.epoch == self.epoch and record.status != "running":
-            self.stop(CANCEL_GRACE_S if record.status == "cancelled" else PAUSE_GRACE_S)
+            is_cancelled = record.status == "cancelled" or (self.is_retry and not record.retry_failed)
+            self.stop(CANCEL_GRACE_S if is_cancelled else PAUSE_GRACE_S)
 
 
 class RunOwnership:
@@ -295,7 +297,8 @@ class RunOwnership:
         kind = self.kind_of(record)
         writer = CopyWriter(self._mesh, self._store, self._placement.of(kind), record, kind)
         progress, is_running = LiveProgress(record.done, record.score), record.status == "running"
-        owned = self._owned[record.run_id] = _Owned(record.epoch, writer, progress, WindDown(record.run_id), is_running)
+        owned = _Owned(record.epoch, writer, progress, WindDown(record.run_id), is_running, record.retry_failed)
+        self._owned[record.run_id] = owned
         if self._is_closed:  # a drain began during the claim
             owned.stop(0.0)
         stored = StatusWriter(record, writer, progress, lambda: self.notified.get(record.run_id))

@@ -236,6 +236,8 @@ def _resuming(run: Resumption) -> dict[str, Any]:
         live.details = to_builtins(progress)
         if progress.done and progress.done >= live.done:  # a resumed run counts its stored rows up from 0
             live.done, live.score = progress.done, progress.score
+        elif run.record.retry_failed:  # but the score of a retry always covers all of them
+            live.score = progress.score
         if progress.spent is not None:
             live.spent_usd = progress.spent.usd
 

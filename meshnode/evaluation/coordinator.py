@@ -23,6 +23,7 @@ import msgspec
 import structlog
 from msgspec.structs import replace as replace_in
 
+from meshnode.core.decode_errors import UNDECODABLE
 from meshnode.core.legacy_errors import reason_of
 from meshnode.core.serialization import pack, unpack
 from meshnode.core.task_context import TaskContext
@@ -210,6 +211,8 @@ class Evaluation:
             min_format=NEAREST_FORMAT if may_retrieve(state) else OPTIONS_FORMAT if needs_options else 0,
         )
         self._pending: dict[int, PendingExample] = {}
+        self._replaced: dict[int, Row] = {}  # the stored rows of the examples that run again
+        self._counts_standing = settings.retry_failed and isinstance(run, RunJournal) and run.is_whole_run
         self._outages = OutageHandler(
             self._plan,
             self._executor.perform,
@@ -245,6 +248,9 @@ class Evaluation:
         helpers: list[asyncio.Task[None]] = []
         try:
             await self._task_context.ready()
+            if self._counts_standing and self._journal is not None:
+                async for row, _ in self._journal.rows():
+                    self._rows.count_standing(row, 1)
             self._nodes.open()
             waits = report_wait_reasons(
                 self._mesh, self._settings.run_id, lambda: self._rows.done, self._contention_reason, self._wait_for
@@ -262,21 +268,48 @@ class Evaluation:
             await self._executor.close()
             await asyncio.gather(*helpers, return_exceptions=True)
             self._scorer.close()
-            if isinstance(self._journal, RunJournal) and not self._settings.predictions:
-                for row in self._outages.provisional_rows():
-                    self._store(row, lambda *_: None)
+            is_recounted = isinstance(self._journal, RunJournal) and await self._store_rest(self._journal)
             if self._settings.run_id:
                 self._spent = await spent_on(self._mesh, self._settings.run_id)
                 self._cost_usd = await self._rows.statistics.take_cost_usd(self._spent)
-            if self._journal is not None:
+            if isinstance(self._journal, RunJournal) and is_recounted and self._journal.had_finished:
+                await self._journal.close(replace_in(self.result(), complete=True))
+            elif self._journal is not None:
                 failed = self._done.done() and not self._done.cancelled() and self._done.exception() is not None
                 await self._journal.close(None if failed else self.result())
-        self._waiting = None
-        self._report()
+            self._waiting = None
+            if is_recounted:
+                self._report()
+        if not is_recounted:
+            self._report()
         result = self.result()
         for name, why in result.unable.items():
             log.warning(f"{name} can't run {self._program!r}, and got no work: {why}")
         return result
+
+    async def _store_rest(self, journal: RunJournal) -> bool:
+        """Store the held failures. If the run has ended early, count its stored rows instead, and return True.
+
+        They may include rows that were not reached or not replaced, and rows that were written during the stop.
+        """
+        for row in () if self._settings.predictions else self._outages.provisional_rows():
+            old = self._replaced.get(row.index)
+            if row.error is not None and old is not None and old.error is not None and not old.error.is_provisional:
+                self._store(replace_in(row, error=replace_in(row.error, is_provisional=False)), lambda *_: None)
+            else:
+                self._store(row, lambda *_: None)
+        if not journal.is_whole_run or self._is_complete():
+            return False
+        if not self._done.done():
+            self._done.cancel()  # so that no row is accepted any more
+        with suppress(MeshError, *UNDECODABLE):  # the store has failed, or this node has lost the run
+            if await journal.flush():
+                self._rows = await self._rows.recounted(journal.all_rows())
+                return True
+        return False
+
+    def _is_complete(self) -> bool:
+        return self._done.done() and not self._done.cancelled() and not self._done.exception() and self._done.result()
 
     def stop(self) -> None:
         """Stop early: `run` cancels in-flight calls and returns a partial result, marked as incomplete."""
@@ -285,14 +318,13 @@ class Evaluation:
 
     def result(self) -> EvaluationResult:
         """Return the result so far."""
-        ended = self._done.done() and not self._done.cancelled() and self._done.exception() is None
         unable = {self._nodes.names[node]: hide_in_text(str(why)) for node, why in self._executor.unable.items()}
         result = self._rows.result(
             self._loop.time(),
             self._nodes.mode,
             retries=self._plan.retries + self._outages.detector.retries,
             hedges=self._plan.hedges,
-            complete=ended and self._done.result(),
+            complete=self._is_complete(),
             unable=unable,
             run=None if self._journal is None else self._journal.run_id,
         )
@@ -327,10 +359,12 @@ class Evaluation:
                         self._outages.note_success(pending, row)
                     if row.error is None or not (self._settings.retry_failed or row.error.is_provisional):
                         self._rows.resumed += 1
+                        self._rows.count_standing(row, -self._counts_standing)
                         self._conditions.add((UNRECORDED,) if row.facts is None else row.facts)
                         self._accept(row, digest_of(packed))
                         continue
                     pending.restore(row)
+                    self._replaced[index] = row
                 self._pending[index] = pending
                 (self._batches or self._outages).add(index)
         if not self._admitted:
@@ -578,6 +612,7 @@ class Evaluation:
             row,
             facts=self._conditions.to_store(facts, has_failed=row.error is not None),
             truncated=reply is not None and reply.observed is not None and reply.observed.truncated,
+            cached=reply is not None and reply.observed is not None and reply.observed.cached,
             uses=() if account is None else account.uses,
             account=account if self._settings.traced else None,
         )
@@ -597,6 +632,8 @@ class Evaluation:
                 self._abort(raised)
 
     def _accept(self, row: Row, digest: bytes) -> None:
+        if self._replaced and (old := self._replaced.pop(row.index, None)) is not None:
+            self._rows.count_standing(old, -self._counts_standing)
         self._rows.accept(row, digest)
         if not self._rows.done % REFILL_EVERY:
             self._room.set()

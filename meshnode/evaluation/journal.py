@@ -55,6 +55,7 @@ class RunJournal:
         self.run_id = run.run_id
         self._run = run
         self._trial = trial
+        self.is_whole_run = trial is None
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="journal")
         self._waiting: list[tuple[Finished, Written | None]] = []
         self._unwritten = 0
@@ -64,10 +65,15 @@ class RunJournal:
 
     async def rows(self, *, with_accounts: bool = False) -> AsyncIterator[tuple[Row, bytes]]:
         """Yield the rows that a resumed run has stored, in index order, each with its example's digest."""
-        if (store := self._run.resumed_from) is not None:
-            trial = TrialRows(self.run_id, self._trial or 0)
-            async for finished in trial.stream(lambda after: self._in_thread(partial(trial.page_after, store, after))):
-                yield to_row(finished, with_account=with_accounts), finished.digest
+        if self._run.resumed_from is not None:
+            async for row in self.all_rows(with_accounts=with_accounts):
+                yield row
+
+    async def all_rows(self, *, with_accounts: bool = False) -> AsyncIterator[tuple[Row, bytes]]:
+        """Like `rows`, with those that have been written since."""
+        trial, store = TrialRows(self.run_id, self._trial or 0), self._run.store
+        async for finished in trial.stream(lambda after: self._in_thread(partial(trial.page_after, store, after))):
+            yield to_row(finished, with_account=with_accounts), finished.digest
 
     def add(self, row: Row, digest: bytes, written: Written) -> None:
         """Queue a row. That of an autosaved run is acknowledged immediately, unless the backlog is full."""
@@ -82,14 +88,24 @@ class RunJournal:
         if is_acknowledged:
             written(None)
 
-    async def close(self, result: EvaluationResult | None) -> None:
-        """Write the remaining rows. `result` is None if the evaluation failed."""
+    async def flush(self) -> bool:
+        """Write the remaining rows, and return whether the store has all of them."""
         self._is_closing = True
         self._is_due.set()
         if self._writer is not None:
             await self._writer
+        return self._run.save_error is None
+
+    @property
+    def had_finished(self) -> bool:
+        """Whether the run was complete when it was resumed."""
+        return self._run.had_finished
+
+    async def close(self, result: EvaluationResult | None) -> None:
+        """Write the remaining rows. `result` is None if the evaluation failed."""
+        await self.flush()
         self._thread.shutdown(wait=False)
-        if self._trial is None:
+        if self.is_whole_run:
             self._run.end_with(result)
 
     async def _write(self) -> None:

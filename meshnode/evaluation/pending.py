@@ -49,7 +49,7 @@ class PendingExample(msgspec.Struct, gc=False):  # there are tens of thousands, 
         """Store a reply. If it only scored the kept prediction, add the time, usage and conditions of that."""
         if (kept := self.kept) is not None:
             seen, more = kept.observed or Observed(), reply.observed or Observed()
-            observed = Observed((*seen.facts, *more.facts), seen.truncated, seen.files or more.files)
+            observed = Observed((*seen.facts, *more.facts), seen.truncated, seen.files or more.files, seen.cached)
             account = _combined(kept.account, reply.account)
             reply = replace(reply, seconds=kept.seconds + reply.seconds, account=account, observed=observed)
         self.reply = reply
@@ -63,7 +63,7 @@ class PendingExample(msgspec.Struct, gc=False):  # there are tens of thousands, 
     def restore(self, stored: Row) -> None:
         """Keep the prediction of a stored row whose metric failed."""
         if stored.prediction is not None:
-            observed = Observed(stored.facts or (), stored.truncated)
+            observed = Observed(stored.facts or (), stored.truncated, cached=stored.cached)
             account = Account(list(stored.uses)) if stored.uses else None
             self.kept = TaskReply(pack(stored.prediction), seconds=stored.seconds, account=account, observed=observed)
             self.prediction, self.is_restored = stored.prediction, True

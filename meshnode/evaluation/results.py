@@ -32,6 +32,7 @@ class Row(msgspec.Struct, frozen=True):
     the metric if the node computed it. scores: all scores by name, if there are several. feedback: the metrics'
     reasons. failed_metrics: further metrics that raised. truncated: a response hit its token limit. uses: its model
     usage, if the run is stored. facts: the conditions that no earlier row used; None if they were not recorded.
+    cached: a response came from a cache.
 
     Only the rows of a stored run (`meshnode.runs`) have these. example: the input; None if the first release stored
     it. at: the Unix time of completion. account: its model usage and steps.
@@ -52,6 +53,7 @@ class Row(msgspec.Struct, frozen=True):
     example: Any = None
     at: float = 0.0
     account: Account | None = None
+    cached: bool = False
 
     def with_details(self, details: Scores | None) -> Row:
         """Return the row with its metrics' further scores and feedback."""
@@ -96,7 +98,7 @@ class EvaluationResult(msgspec.Struct, frozen=True, kw_only=True):
     save_error: why autosave failed; `run` is then None.
     infrastructure_failed: how many of the failed rows are due to a server or the network.
     scores: 100 * the mean of each score, if there are several. metric_errors: rows on which a further metric raised.
-    truncated: rows with a response that hit its token limit.
+    truncated: rows with a response that hit its token limit. cached: rows with a response from a cache.
     interval: the score's 95 % confidence interval. latency_s: the "median" and "p95" of the rows.
     cost_usd: the cost of all model requests, if it is known.
     conditions: what was measured; see `conditions`. mixed: the conditions that changed during the run.
@@ -134,6 +136,7 @@ class EvaluationResult(msgspec.Struct, frozen=True, kw_only=True):
     model: str | None = None
     failures: dict[str, int] = {}
     warnings: list[str] = []
+    cached: int = 0
 
     def summary(self) -> dict[str, Any]:
         """Return what is stored with a run: `to_json` without the rows, and with `STATISTICS`."""
@@ -157,7 +160,7 @@ class EvaluationResult(msgspec.Struct, frozen=True, kw_only=True):
             "mode": self.mode,
         }
         optional = ("infrastructure_failed", "scores", "metric_errors", "truncated", "mixed", "model", "warnings")
-        value |= {name: getattr(self, name) for name in optional if getattr(self, name)}
+        value |= {name: getattr(self, name) for name in (*optional, "cached") if getattr(self, name)}
         if self.run is not None:
             value["run"] = self.run
         if self.save_error is not None:

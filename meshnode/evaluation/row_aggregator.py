@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter, defaultdict, deque
-from collections.abc import Callable
+from collections.abc import AsyncIterable, Callable
 
 import msgspec
 from msgspec.structs import replace
@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from channels.text import readable
 from meshnode.core.serialization import pack, unpack
 from meshnode.core.spill_buffer import SpillBuffer
+from meshnode.evaluation.conditions import UNRECORDED
 from meshnode.evaluation.failure_causes import FailureCauses
 from meshnode.evaluation.failures import is_infrastructure_failure
 from meshnode.evaluation.results import EvaluationResult, Mode, Progress, Row, percent
@@ -48,19 +49,15 @@ class RowAggregator:
         self.failed = 0
         self.infrastructure_failed = 0
         self.resumed = 0
+        self._standing = self._standing_failed = 0
+        self._standing_sum = 0.0
 
     def accept(self, row: Row, digest: bytes = b"") -> None:
         """Accept a row with its example's digest. Rows may arrive in any order, but each index only once."""
         unreleased = self.unreleased
         twice = row.index < unreleased.next_index or row.index in unreleased.in_memory
         assert not twice, f"example {row.index} was counted twice"
-        self.done += 1
-        self._unordered_sum += row.score
-        if row.error is not None:
-            self.failed += 1
-            self.infrastructure_failed += is_infrastructure_failure(row.error)
-            self._causes.add(f"{row.error.type}: {row.error.message}")
-        self._nodes[row.node] += 1
+        self._count(row)
         unreleased.put(row.index, (row, digest))
         if row.index == unreleased.next_index:
             self.release()
@@ -70,13 +67,24 @@ class RowAggregator:
         for _ in range(RELEASE_ROWS):
             if not self.unreleased.has_next:
                 return
-            ready, digest = self.unreleased.take()
-            self.statistics.add(ready, digest)
-            self._sum += ready.score
-            if self._keep:
-                self._rows.append(ready)
-            if self._on_row is not None:
-                self._on_row(ready)
+            self._emit(*self.unreleased.take())
+
+    def count_standing(self, row: Row, sign: int) -> None:
+        """Add (1) or remove (-1) a stored row that counts in the progress until it is accepted or replaced."""
+        self._standing += sign
+        self._standing_sum += sign * row.score
+        self._standing_failed += sign * (row.error is not None)
+
+    async def recounted(self, stored: AsyncIterable[tuple[Row, bytes]]) -> RowAggregator:
+        """Return an aggregator of these rows instead of the accepted ones. They are in order, but may have gaps."""
+        whole = RowAggregator(keep=self._keep, on_row=None, now=self._started)
+        async for row, digest in stored:
+            whole.statistics.conditions.add((UNRECORDED,) if row.facts is None else row.facts)
+            whole._count(row)
+            whole._emit(row, digest)
+        whole._versions, whole._marks = self._versions, self._marks
+        whole.resumed = whole.done - (self.done - self.resumed)
+        return whole
 
     def ran(self, version: str, node: str) -> None:
         """Record the app version that a node ran. An empty version means unknown."""
@@ -95,11 +103,11 @@ class RowAggregator:
         left = (total - self.done) / rate if total is not None and rate > 0 else None
         return Progress(
             done=self.done,
-            failed=self.failed,
+            failed=self.failed + self._standing_failed,
             infrastructure_failed=self.infrastructure_failed,
             failures=self._causes.counts(),
             total=total,
-            score=percent(self._total_score(), self.done),
+            score=percent(self._total_score() + self._standing_sum, self.done + self._standing),
             rate=rate,
             seconds=now - self._started,
             seconds_left=0.0 if total == self.done else left,
@@ -141,6 +149,23 @@ class RowAggregator:
             unable=unable or {},
             **self.statistics.fields(),
         )
+
+    def _count(self, row: Row) -> None:
+        self.done += 1
+        self._unordered_sum += row.score
+        if row.error is not None:
+            self.failed += 1
+            self.infrastructure_failed += is_infrastructure_failure(row.error)
+            self._causes.add(f"{row.error.type}: {row.error.message}")
+        self._nodes[row.node] += 1
+
+    def _emit(self, row: Row, digest: bytes) -> None:
+        self.statistics.add(row, digest)
+        self._sum += row.score
+        if self._keep:
+            self._rows.append(row)
+        if self._on_row is not None:
+            self._on_row(row)
 
     def _total_score(self) -> float:
         return self._unordered_sum if self.unreleased else self._sum

@@ -24,6 +24,7 @@ class RowStatistics:
     def __init__(self) -> None:
         self.conditions = conditions.Conditions()
         self.truncated = 0
+        self.cached = 0
         self._interval = MeanInterval()
         self._data = hashlib.sha256()
         self._sums: dict[str, float] = {}
@@ -39,6 +40,7 @@ class RowStatistics:
         self._data.update(digest)
         self._failed += row.error is not None
         self.truncated += row.truncated
+        self.cached += row.cached
         for name, score in row.scores.items():
             if name in self._sums or len(self._sums) < MAX_SCORE_NAMES:
                 self._sums[name] = self._sums.get(name, 0.0) + score
@@ -57,6 +59,7 @@ class RowStatistics:
             "scores": {name: percent(total, self._counts[name] + self._failed) for name, total in self._sums.items()},
             "metric_errors": dict(self._metric_errors),
             "truncated": self.truncated,
+            "cached": self.cached,
             "interval": self._interval.bounds(),
             "latency_s": {"median": self._latency(0.5), "p95": self._latency(0.95)} if self._latencies else {},
             "conditions": described,

@@ -82,6 +82,11 @@ class OpenRun:
         """An error message if part of an autosaved run could not be saved, otherwise None."""
         return (self.store.problem or self._dropped_rows) if isinstance(self.store, Autosave) else None
 
+    @property
+    def had_finished(self) -> bool:
+        """Whether the run was complete when it was resumed."""
+        return self.resumed_from is not None and self.run.state == "done"
+
     def add(self, rows: Iterable[Finished], *, trial: int = 0) -> None:
         """Store rows of a trial atomically."""
         self._has_rows = True

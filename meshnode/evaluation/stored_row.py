@@ -36,6 +36,7 @@ class _Details(msgspec.Struct, array_like=True, frozen=True):
     failed_metrics: tuple[str, ...] = ()
     truncated: bool = False
     facts: tuple[Fact, ...] | None = None
+    cached: bool = False
 
 
 class _Outcome(msgspec.Struct, array_like=True, frozen=True):

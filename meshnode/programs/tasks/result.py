@@ -94,11 +94,13 @@ class Observed(msgspec.Struct, array_like=True, frozen=True):
     """The conditions that a task used.
 
     truncated: a response hit its token limit. files: the digest of the pushed app, if any.
+    cached: a response to the program came from a cache.
     """
 
     facts: tuple[Fact, ...] = ()
     truncated: bool = False
     files: str = ""
+    cached: bool = False
 
 
 class TaskReply(msgspec.Struct, array_like=True, frozen=True):
