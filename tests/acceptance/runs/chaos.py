@@ -17,16 +17,17 @@ import psutil
 
 from tests.acceptance.runs import checker
 from tests.acceptance.runs.network import CLIENT, DIRECTIONS, private_hosts
-from tests.acceptance.runs.world import AMPLE_CENTS, PLAIN_JOB, running_world
+from tests.acceptance.runs.world import AMPLE_CENTS, EVALUATION, PLAIN_JOB, running_world
 from tests.netns.conftest import NoNamespaces
 from tests.support.internals import process_id
 
 STORM_S = 25.0
 LATENCY_S = 0.7
-OPERATIONS = ("submit", "reuse", "cancel", "pause", "delete", "push", "write")
+OPERATIONS = ("submit", "reuse", "cancel", "pause", "delete", "push", "write", "retry")
 FAULTS = ("kill", "kill all", "stop", "kill workers", "freeze", "vendor error")
 CUTS_S = (1, 4, 12, 20, 30, 45)
 RETURN_S = 5.0  # how long before a cut ends the other nodes get a job
+RETRY_AFTER_S = 20  # how long a user waits for a run to finish, in order to retry it
 STOPPED = ("paused", "failed")
 
 
@@ -58,6 +59,8 @@ class Storm:
         elif kind == "push":
             with self._one_push:
                 world.push(node)
+        elif kind == "retry":
+            self._retry(node, rng)
         elif kind == "reuse":
             statuses = world.statuses(node) or {}
             done = [
@@ -70,6 +73,16 @@ class Storm:
         elif runs and world.control(node, run := rng.choice(runs), kind) and kind == "pause":
             time.sleep(rng.choice([0, 2, 8]))
             world.control(node, run, "resume")
+
+    def _retry(self, node, rng):
+        run = self.world.submit(node, EVALUATION, is_flagged=True)
+        for _ in range(RETRY_AFTER_S if run.id else 0):
+            time.sleep(1)
+            if self.world.retry(node, run):
+                time.sleep(rng.uniform(0, 2 * LATENCY_S))
+                if action := rng.choice([None, "cancel", "pause"]):
+                    self.world.control(node, run, action)
+                return
 
     def _cut(self, member, rng):
         world, seconds, direction = self.world, rng.choice(CUTS_S), rng.choice(DIRECTIONS)

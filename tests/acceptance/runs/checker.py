@@ -25,10 +25,14 @@ ROUNDING_CENTS = 0.01
 
 @dataclass
 class Report:
-    """What one node says. outcomes: those of finished members, by id. spend: (reported, unconfirmed) cents."""
+    """What one node says. outcomes: those of finished members, by id. spend: (reported, unconfirmed) cents.
+
+    figures: by the id of an evaluation, its (score, rows, failed rows) according to each source, such as "rows".
+    """
 
     statuses: dict
     outcomes: dict
+    figures: dict
     spend: dict
     writes: set
     app_versions: set
@@ -67,7 +71,8 @@ def violations(world, reports):
     """Apply all rules to the nodes' reports."""
     found = [*_of_mesh(world, reports), *_of_membership(world, reports)]
     for run in world.runs:
-        broken = (*_of_status(run, reports), *_of_bill(world, run), *_of_spend(world, run, reports))
+        broken = [*_of_status(run, reports), *_of_figures(run, reports)]
+        broken += [*_of_bill(world, run), *_of_spend(world, run, reports)]
         found += [(rule, f"{run.name}: {evidence}") for rule, evidence in broken]
     return found
 
@@ -130,6 +135,12 @@ def _report(world, node):
     return Report(
         statuses=statuses,
         outcomes={one["run"]: _outcome(world, node, one) for one in finished},
+        figures={
+            one["run"]: _figures(world, node, one)
+            for members in statuses.values()
+            for one in members
+            if one["kind"] == "evaluation" and one["status"] not in ACTIVE
+        },
         spend=spend,
         writes={(one["version"], one["value"]) for one in cluster.get(node, "/variables/x/history")},
         app_versions={one["version"] for one in cluster.get(node, "/app")},
@@ -149,6 +160,27 @@ def _outcome(world, node, status):
     answers = [one["row"].get("error") or one["row"]["prediction"]["answer"] for one in lines if "row" in one]
     score = result["score"] if "score" in result else 100 * result["scores"][0]
     return {"score": score, "answers": answers} if answers else {"score": score}
+
+
+def _figures(world, node, status):
+    try:
+        shown, rows = (world.cluster.get(node, f"/data/runs/{status['run']}{part}") for part in ("", "/scores"))
+    except MeshError as error:
+        return {"rows": None, "error": str(error)}
+    count = len(rows["index"])
+    figures = {
+        "rows": (round(100 * sum(rows["score"]) / max(1, count), 2), count, len(rows["failed"])),
+        "summary": (shown["score"], shown["done"], shown["failed"]),
+    }
+    if status["status"] == "done":  # otherwise it is the last report of an owner, which may have died
+        figures["status"] = status["score"], status["done"], status["failed"]
+    return figures
+
+
+def _of_figures(run, reports):
+    for node, report in reports.items():
+        if len(set((figures := report.figures.get(run.id, {})).values())) > 1:
+            yield "summary differs from rows", f"{node}: {figures}"
 
 
 def _of_mesh(world, reports):
@@ -183,13 +215,13 @@ def _of_status(run, reports):
         yield "not deleted", views
     if "submit" in run.acknowledged and "delete" not in run.tried and len(members) != len(topics):
         yield "lost run", views
-    may_be_cancelled = "cancel" in run.tried or "submit" not in run.acknowledged
+    may_be_cancelled = ("cancel" in run.tried or "submit" not in run.acknowledged) and not run.had_finished
     for member in members:
         if member["status"] != "done" and not (member["status"] == "cancelled" and may_be_cancelled):
             yield "does not finish", f"{member['status']}: {member['reason']}"
         topic = topics[int(member["run"].partition(".")[2] or 1) - 1]
         for node, report in reports.items():
-            outcome = report.outcomes.get(member["run"])
+            outcome = None if run.is_flagged else report.outcomes.get(member["run"])
             if outcome is not None and outcome != (expected := outcome_alone(run.workload.work, topic)):
                 yield "wrong result", f"{node} has {outcome}, not {expected}"
 

@@ -14,7 +14,7 @@ import pytest
 from tests.acceptance.runs import checker
 from tests.acceptance.runs.project.script import EXAMPLES
 from tests.acceptance.runs.vendor import Charge
-from tests.acceptance.runs.world import AMPLE_CENTS, Fault, Workload, running_world, workloads_of
+from tests.acceptance.runs.world import AMPLE_CENTS, EVALUATION, Fault, Workload, running_world, workloads_of
 from tests.support.internals import process_id
 from tests.support.waiting import wait_until
 
@@ -118,6 +118,27 @@ def test_one_host_is_absent(world):
     finish(world)
 
 
+def test_retries_are_cancelled_and_taken_over(world):
+    node = world.cluster.names[0]
+    cancelled, orphaned, moved = runs = [world.submit(node, EVALUATION, is_flagged=True) for _ in range(3)]
+    checker.settle(world)
+    for run in runs:
+        world.vendor.hold_after[run.payer] = world.vendor.counts[run.payer] + 3
+        assert world.retry(node, run)
+        wait_until(lambda run=run: world.vendor.is_holding(run.payer), f"the retry of {run.name}")
+    time.sleep(checker.DURABLE_S)
+    assert world.control(node, cancelled, "cancel")
+    owner = world.statuses(node)[orphaned][0]["owner"]
+    other = next(one for one in world.cluster.names if one != owner)
+    with world.fault("kill", owner):
+        world.cluster.kill(owner)
+        wait_until(lambda: world.control(other, orphaned, "cancel"), "the cancellation")
+        world.cluster.restart(owner)
+    finish(world)
+    statuses = world.statuses(node)
+    assert [statuses[run][0]["failed"] for run in (cancelled, orphaned, moved)] == [5, 5, 0]
+
+
 def test_the_checker_catches_planted_violations(world):
     node, job = world.cluster.names[0], Workload("job", "requests")
     run, deleted = world.submit(node, job, 30), world.submit(node, job)
@@ -146,6 +167,9 @@ def test_the_checker_catches_planted_violations(world):
     assert rules_if(world, writes=[(10**6, 1)]) == {"lost write"}
     assert rules_if(world, pushes=["another version"]) == {"lost push"}
     assert rules_if(report, outcomes={run.id: {"answers": []}}) == {"wrong result"}
+    assert rules_if(report, figures={run.id: {"rows": (53, 90, 30), "summary": (80, 60, 0)}}) == {
+        "summary differs from rows"
+    }
     assert rules_if(report, statuses=paused) == {"nodes disagree", "does not finish"}
     assert rules_if(report, spend=report.spend | {run.id: (0.0, 0.0)}) == {"reports differ"}
     assert rules_if(report, log="Traceback (most recent call last):") == {"traceback"}

@@ -30,7 +30,7 @@ class Vendor:
     """Bills each request on arrival, unless it rejects it. Without demos, every fourth answer is wrong.
 
     hold_after: for each payer, how many requests get a response. Later ones wait until the entry is removed.
-    error: an HTTP status with which to reject all requests.
+    error: an HTTP status with which to reject all requests. flagged: the payers of which it rejects every third prompt.
     """
 
     def __init__(self, latency_s=0.0, host="127.0.0.1"):
@@ -38,6 +38,7 @@ class Vendor:
         self.counts = Counter()
         self.hold_after = {}
         self.error = None
+        self.flagged = set()
         self._latency_s = latency_s
         self._stub = Stub(self._respond, host=host)
 
@@ -63,6 +64,8 @@ class Vendor:
             return await completion("OK", usage={"prompt_tokens": 9, "completion_tokens": 0})(request, write)
         question, _, demos = prompt.partition("|")
         payer, number = question.split()
+        if payer in self.flagged and int(number) % 3 == 2:
+            return await whole(400, {"error": {"message": "flagged"}})(request, write)
         self.bill.append(charge := Charge(payer, prompt, tokens / TOKENS, time.monotonic(), source=request.source))
         self.counts[payer] = position = self.counts[payer] + 1
         await asyncio.sleep(self._latency_s)

@@ -57,6 +57,7 @@ class Workload:
 
 
 PLAIN_JOB = Workload("job", "requests")
+EVALUATION = Workload("evaluation", "evaluation")
 
 
 def workloads_of(kinds):
@@ -80,6 +81,7 @@ class Run:
 
     budgets: each (time, cents) that was requested. tried: actions that may have taken effect.
     acknowledged: the time of each one that did. reuses: the finished run whose responses it starts with.
+    is_flagged: the vendor has rejected some of its rows. had_finished: it was seen to be done.
     """
 
     name: str
@@ -90,6 +92,8 @@ class Run:
     submitted_at: float = field(default_factory=time.monotonic)
     tried: set = field(default_factory=set)
     acknowledged: dict = field(default_factory=dict)
+    is_flagged: bool = False
+    had_finished: bool = False
 
     @property
     def payer(self):
@@ -196,10 +200,12 @@ class World:
     def next_name(self, workload):
         return f"{workload}-{len(self.runs)}"
 
-    def submit(self, node, workload, budget_cents=None, reuses=None):
+    def submit(self, node, workload, budget_cents=None, reuses=None, is_flagged=False):
         budgets = [] if budget_cents is None else [(0.0, budget_cents)]
         with self._naming:
-            self.runs.append(run := Run(self.next_name(workload), workload, budgets, reuses))
+            self.runs.append(run := Run(self.next_name(workload), workload, budgets, reuses, is_flagged=is_flagged))
+        if is_flagged:
+            self.vendor.flagged.add(run.payer)
         options = {"name": run.name, "budget_usd": budget_cents and budget_cents / 100}
         if workload.is_script or workload.kind in HTTP_FIELDS:
             path, more, rest = (_script_submission if workload.is_script else _detached_submission)(run)
@@ -230,6 +236,15 @@ class World:
         if reply is not None:
             run.acknowledged.setdefault(action, stop.until)
         return reply is not None
+
+    def retry(self, node, run):
+        """If a flagged run is done, let the vendor accept its rows, and retry them. Return whether it was done."""
+        if [one["status"] for one in (self.statuses(node) or {}).get(run, [])] != ["done"]:
+            return False
+        run.had_finished = True
+        self.vendor.flagged.discard(run.payer)
+        self.post(node, f"{run.route}/resume", {"retry_failed": True})
+        return True
 
     def push(self, node):
         """Deploy a new version of the app, which behaves the same."""
