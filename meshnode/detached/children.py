@@ -17,6 +17,7 @@ import structlog
 
 from consensus.machines.runs import UNFINISHED, Action, ControlRun, RunRecord, sweep_of
 from meshnode.detached.messages import ExchangeDecision, PauseAtBudget
+from meshnode.detached.repointed_models import has_repointed_model
 from meshnode.detached.run_traits import RunTraits
 from meshnode.errors import InvalidInput, MeshError
 from meshnode.mesh import Mesh
@@ -28,7 +29,7 @@ log = structlog.get_logger("meshnode.detached")
 CHECKPOINT_VARIABLE = "_MESHNODE_CHECKPOINT_AT"
 
 _OUTDATED = (
-    "this job gets its earlier run {run}, although the app, state or variables have changed since; "
+    "this job gets its earlier run {run}, although the app, state, variables or models have changed since; "
     "for a new run, submit the job again"
 )
 
@@ -57,7 +58,7 @@ class Parent:
 
     def __init__(self, mesh: Mesh, record: RunRecord) -> None:
         self._mesh = mesh
-        self._owner = record.owner
+        self._record = record
         self.job = record.run_id
 
     async def repeat_run(
@@ -67,12 +68,14 @@ class Parent:
         latest = ""
         async with aclosing(self._earlier(run_id, given, inputs, is_sample)) as found:
             async for earlier in found:
-                if earlier.can_continue or (earlier.is_unchanged and earlier.records[0].status == "done"):
-                    if not earlier.is_unchanged:
+                is_unchanged = earlier.is_unchanged and not await self._has_repointed_model(earlier.run_id)
+                if earlier.can_continue or (is_unchanged and earlier.records[0].status == "done"):
+                    if not is_unchanged:
                         log.warning(_OUTDATED.format(run=earlier.run_id))
                     await self._continue(earlier)
                     return earlier.run_id, True
-                latest = earlier.run_id if earlier.is_unchanged else latest
+                latest = earlier.run_id if is_unchanged else latest
+        await self._has_repointed_model(run_id)  # stores the models of the new run
         return latest, False
 
     async def repeat_job(self, run_id: str, given: Description, inputs: Description) -> tuple[str, bool]:
@@ -97,7 +100,7 @@ class Parent:
         """
         key, digest, runs = _digest(given), _digest(inputs), self._mesh.state.machine.runs
         value = msgspec.msgpack.encode((run_id, digest))
-        while stored := await self._mesh.request(self._owner, ExchangeDecision(self.job, key, value, True)):
+        while stored := await self._mesh.request(self._record.owner, ExchangeDecision(self.job, key, value, True)):
             earlier_id, earlier_digest = msgspec.msgpack.decode(stored)
             if records := [one for one in runs.with_members(earlier_id) if one.status != "deleted"]:
                 is_other_step = earlier_digest != digest or (is_sample and all(one.status == "done" for one in records))
@@ -106,6 +109,9 @@ class Parent:
                 is_own = runs.payers.get(earlier_id, ())[:1] == (self.job,)
                 yield _Earlier(earlier_id, records, is_own, earlier_digest == digest)
             key = _digest([key, earlier_id])
+
+    async def _has_repointed_model(self, run_id: str) -> bool:
+        return await has_repointed_model(self._mesh, self._record, run_id.encode())
 
     async def _continue(self, earlier: _Earlier) -> None:
         """Resume what has failed or has paused itself. A user's pause has no reason, and stays."""

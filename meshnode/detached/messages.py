@@ -151,8 +151,8 @@ class PauseAtBudget(Request[None], array_like=True, frozen=True):
 class ExchangeDecision(Request[bytes | None], array_like=True, frozen=True):
     """Requests the decision that a job has stored under a key. If there is none, `value` is stored.
 
-    It is that of a demo selection, the size of a search, or the id of a submission. is_submission: an attempt gets
-    each value once, so equal keys differ.
+    It is that of a demo selection, the size of a search, the id of a submission, or the models behind one of these.
+    is_submission: an attempt gets each value once, so equal keys differ.
     """
 
     command: ClassVar[str] = "mesh.jobs.decision"

@@ -163,6 +163,15 @@ def upstream_at(base: str, model: str) -> Upstream | None:
     return known
 
 
+def identity_at(base: str, model: str) -> str:
+    """Return the current identity of a model behind the gateway at `base`, or "" if its node cannot be asked."""
+    if base in _services and (node := _services[base]()) is not None and node.may_block():
+        with suppress(MeshError):  # the request itself then reports the problem
+            identity: bytes = node.submit(node.identity(model)).result()
+            return identity.hex()
+    return ""
+
+
 @contextmanager
 def charging_to(run: str) -> Iterator[None]:
     """Attribute this process's requests to a named run, from any thread."""

@@ -8,11 +8,13 @@ from __future__ import annotations
 
 import functools
 import logging
+from collections.abc import Callable
 from contextvars import ContextVar
 from typing import Any
 
 import dspy
 
+from meshnode.integrations.dspy_hooks import EXECUTION, wrap
 from meshnode.integrations.dspy_provider import PREFIX
 from meshnode.integrations.dspy_upstream import is_request, readdressed
 from meshnode.programs.tasks.observation import SAMPLING, TaskObserver, current_observer
@@ -52,6 +54,13 @@ def observe_requests() -> None:
 
     dspy.BaseLM.__call__, dspy.BaseLM.acall = observed_call, observed_acall
     logging.getLogger("dspy.clients.lm").addFilter(_note_truncation)
+    wrap(EXECUTION, "_cached", _note_cache_hit)
+
+
+def _note_cache_hit(original: Callable[..., Any], *args: Any) -> Any:
+    if (result := original(*args)) is not None and (observer := observer_here()) is not None:
+        observer.add_cache_hit()
+    return result
 
 
 def _prepare(

@@ -148,7 +148,7 @@ def _build_request(original: Callable[..., Any], lm: Any, *args: Any, **options:
 
 def _prepare(original: Callable[..., Any], lm: Any, *args: Any, **options: Any) -> Any:
     if (stand_in := _stand_in(lm)) is lm:
-        return original(lm, *args, **options)
+        return _with_identity(original(lm, *args, **options), lm)
 
     def renamed(value: Any) -> Any:
         if type(value) is dict and "request" in value:
@@ -156,11 +156,40 @@ def _prepare(original: Callable[..., Any], lm: Any, *args: Any, **options: Any) 
         return readdressed(value, stand_in.model) if getattr(value, "model", None) == lm.model else value
 
     call = original(stand_in, *map(renamed, args), **options)
-    # DSPy's cache key ignores the endpoint, but two mesh models may serve different weights under one upstream name.
-    key = type(call).key
-    call.key = lambda *key_args: {**key(call, *key_args), "api_key": None, "api_base": None, "mesh_model": lm.model}
     call.stand_in = stand_in
+    return _with_identity(call, lm)
+
+
+def _with_identity(call: Any, lm: Any) -> Any:
+    """Add what answers a request to DSPy's cache key, which has only the model's name."""
+    if not call.cache:
+        return call
+    key = functools.partial(type(call).key, call)
+    if str(lm.model).startswith(PREFIX):
+        base, name = dspy_provider.base_of(lm), lm.model.removeprefix(PREFIX)
+    elif _has_worker_key(lm):
+        base, name = os.environ[BASE_VARIABLE], lm.model.partition("/")[2]
+    else:
+        if is_worker_process():  # elsewhere the cache is the user's own, and keeps its keys
+            call.key = lambda *args: with_server(key(*args))
+        return call
+    identities: dict[str, None] = {}
+
+    def key_with_identity(*args: Any) -> dict[str, Any]:
+        # DSPy asks again to store the response. If the model has changed meanwhile, no lookup has that key.
+        identities[dspy_provider.identity_at(base, name)] = None
+        return {**key(*args), "api_key": None, "api_base": None, "mesh_model": [lm.model, *identities]}
+
+    call.key = key_with_identity
     return call
+
+
+def with_server(request: dict[str, Any]) -> dict[str, Any]:
+    """Return a cache request in which the base URL counts, since two servers may use one model name."""
+    vendor = str(request.get("request", request).get("model")).partition("/")[0].upper()
+    base = request.get("api_base") or request.get("base_url")
+    base = base or os.environ.get(f"{vendor}_API_BASE") or os.environ.get(f"{vendor}_BASE_URL")
+    return {**request, "server": str(base).partition("?")[0].rstrip("/")} if base else request
 
 
 def _execute(original: Callable[..., Any], lm: Any, call: Any) -> Any:

@@ -37,11 +37,12 @@ class Admission(NamedTuple):
 class NodeServices(NamedTuple):
     """A process's access to its node.
 
-    submit: runs the coroutines of the other members, from any thread. admit: see `direct_requests`. upstream: see
-    `Models.upstream`. may_block: whether this thread may wait for a submitted call.
+    submit: runs the coroutines of the other members, from any thread. admit: see `direct_requests`. upstream,
+    identity: see `Models`. may_block: whether this thread may wait for a submitted call.
     """
 
     submit: Callable[[Coroutine[Any, Any, Any]], Future[Any]]
     admit: Callable[[DirectRequest], Coroutine[Any, Any, Admission]]
     upstream: Callable[[str, str | None], Coroutine[Any, Any, Upstream | None]]
+    identity: Callable[[str], Coroutine[Any, Any, bytes]]
     may_block: Callable[[], bool] = lambda: True

@@ -244,6 +244,12 @@ class Models:
             is_waiting = True
             await asyncio.sleep(UPSTREAM_RETRY_S)
 
+    async def identity(self, model: str) -> bytes:
+        """Return the fingerprint that the gateway's cache keys have for a model, for the caches of its clients."""
+        with suppress(MeshError):
+            model = await self._look_for(model)
+        return self._dispatcher.identity_of(model)
+
     async def upstream_names(self, model: str) -> set[str]:
         """Return the upstream models that may answer a model's requests; none if it is unavailable."""
         with suppress(MeshError):

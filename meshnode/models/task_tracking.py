@@ -11,6 +11,7 @@ from typing import Any, ClassVar
 
 from meshnode.errors import BudgetUsedUp, MeshError
 from meshnode.mesh import Caller, ChannelName, Mesh, Request
+from meshnode.models.middleware.single_flight import FROM_CACHE
 from meshnode.models.python_api import exception_for
 from meshnode.models.request_types import Answer, Call
 from meshnode.models.responses.verdicts import Verdict, verdict_of
@@ -43,6 +44,7 @@ async def tracked(call: Call, response: Awaitable[Answer]) -> Answer:
     if answer.status >= 400:
         task.end(request, _refusal(exception_for(answer, answer.body or b""), verdict_of(answer)))
     else:
+        task.cached |= answer.headers.get(FROM_CACHE) == "hit"
 
         def on_read(error: BaseException | None, _: object) -> None:
             task.end(request, None if error is None else _refusal(error, verdict_of(error)), is_answered=error is None)

@@ -102,6 +102,10 @@ class _Connection:
         """Return the upstream of a mesh model."""
         return (await self._exchange(upstream_of=model, payer=payer)).upstream
 
+    async def identity(self, model: str) -> bytes:
+        """Return the identity of a mesh model."""
+        return (await self._exchange(identity_of=model)).identity
+
     async def _exchange(self, **fields: Any) -> WorkerResponse:
         """Send a request that has a single response, and re-raise any error it reports."""
         writer = await self._connected()
@@ -192,7 +196,8 @@ class WorkerClient:
         self._loop = LoopThread("meshnode models", subject="this model client", reopen="use session.models")
         self.submit = self._loop.submit
         self._connection = _Connection(path)
-        self.services = NodeServices(self.submit, self._connection.admit, self._connection.upstream)
+        connection = self._connection
+        self.services = NodeServices(self.submit, connection.admit, connection.upstream, connection.identity)
 
     def cache_request(self, request: CacheRequest, timeout_s: float) -> bytes | None:
         """Send a cache request and block for its result. Raises Unreachable or OSError, including TimeoutError."""

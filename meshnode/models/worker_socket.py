@@ -57,6 +57,7 @@ class WorkerRequest(msgspec.Struct, array_like=True, frozen=True):
     settle: tuple[int, Usage | None, bytes] | None = None
     upstream_of: str | None = None
     payer: str | None = None
+    identity_of: str | None = None
 
 
 class WorkerResponse(msgspec.Struct, array_like=True, frozen=True):
@@ -75,6 +76,7 @@ class WorkerResponse(msgspec.Struct, array_like=True, frozen=True):
     upstream: Upstream | None = None
     is_admitted: bool = False
     output_limit: int | None = None
+    identity: bytes = b""
 
 
 encode = msgspec.msgpack.Encoder().encode
@@ -131,7 +133,7 @@ class WorkerSocket:
         """Handle a request, and return the task that will respond if it needs a response."""
         if request.id in admitted:  # cancelled before the worker learned of its admission
             request = WorkerRequest(request.id, settle=(request.id, None, b""))
-        if request.admit or request.settle or request.upstream_of is not None:
+        if request.admit or request.settle or request.upstream_of is not None or request.identity_of is not None:
             return asyncio.create_task(self._serve_node_request(request, writer, admitted))
         if request.call is not None:
             return asyncio.create_task(self._call_model(request.id, request.call, writer))
@@ -156,6 +158,8 @@ class WorkerSocket:
             elif request.upstream_of is not None:
                 upstream = await self._models.upstream(request.upstream_of, request.payer)
                 response = WorkerResponse(request.id, upstream=upstream)
+            elif request.identity_of is not None:
+                response = WorkerResponse(request.id, identity=await self._models.identity(request.identity_of))
             elif request.settle is not None and (sent := admitted.pop(request.settle[0], None)) is not None:
                 admission = await sent.settle(*request.settle[1:])
             if admission is not None:

@@ -432,6 +432,7 @@ class BlockingMesh:
             self._submit,
             models.direct.admit,
             models.upstream,
+            models.identity,
             lambda: threading.current_thread() is not self._loop.thread,
         )
 

@@ -13,6 +13,7 @@ from channels.text import readable
 from meshnode.core.config.node import Config
 from meshnode.core.text.json_text import to_json
 from meshnode.detached.messages import ExchangeDecision
+from meshnode.detached.repointed_models import has_repointed_model
 from meshnode.errors import UnknownMethod
 from meshnode.jobs.startup._meshnode_evaluations import report_result
 from meshnode.jobs.startup._meshnode_redirect import GATEWAY_VARIABLE
@@ -70,6 +71,8 @@ class JobSelections:
         if (record := self._mesh.state.machine.runs.get(os.environ[JOB_VARIABLE])) is not None:
             key = hashlib.sha256(identity + self._variables).digest()
             with suppress(UnknownMethod):  # its host has an earlier release
+                while await has_repointed_model(self._mesh, record, key):
+                    key = hashlib.sha256(key).digest()
                 return await self._mesh.request(record.owner, ExchangeDecision(record.run_id, key, decision))
         return None
 

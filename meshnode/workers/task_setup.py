@@ -144,7 +144,8 @@ class TaskRecorder:
         """Build the task's reply."""
         seconds, observed = time.perf_counter() - self._started, None
         if (observer := self._observer) is not None:
-            observed = Observed(tuple(observer.facts), observer.truncated > 0, os.environ.get(FILES_VARIABLE, ""))
+            files = os.environ.get(FILES_VARIABLE, "")
+            observed = Observed(tuple(observer.facts), observer.truncated > 0, files, observer.cached > 0)
         account = None if self._account is None else self._account.result()
         return TaskReply(
             prediction,

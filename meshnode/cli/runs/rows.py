@@ -169,12 +169,13 @@ def format_interval(result: Mapping[str, Any]) -> str | None:
 
 
 def score_pairs(result: Mapping[str, Any]) -> dict[str, object]:
-    """Return a result's scores, interval and number of truncated rows for `print_pairs`."""
+    """Return a result's scores, interval and numbers of truncated and cached rows for `print_pairs`."""
     pairs: dict[str, object] = {
         "score": f"{result['score']:.2f}",
         "interval": (interval := format_interval(result)) and f"{interval} (95 %)",
         **{f"score {name}": f"{score:.2f}" for name, score in result.get("scores", {}).items()},
         "truncated": result.get("truncated"),
+        "cached": (count := result.get("cached")) and f"{count:,} of {result['examples']:,} rows",
     }
     return {name: value for name, value in pairs.items() if value}
 

@@ -1,7 +1,7 @@
 """Shares DSPy's cache across the mesh, so that each response is paid for only once.
 
-`MeshCache` wraps the local cache, queries the mesh on a miss, and stores mesh hits locally. It uses DSPy's key: the
-request without its endpoint and API key.
+`MeshCache` wraps the local cache, queries the mesh on a miss, and stores mesh hits locally. It uses DSPy's key, with
+the identity of a mesh model or else the base URL (see `dspy_upstream`), and without the API key.
 
 Values are sent as JSON in one of these schemas, never as pickle:
 
@@ -27,6 +27,7 @@ from dspy.clients import Cache
 from msgspec import UNSET, Struct, UnsetType
 
 from meshnode.integrations.dspy import internals
+from meshnode.integrations.dspy_upstream import with_server
 
 log = structlog.get_logger("meshnode.dspy")
 
@@ -114,7 +115,7 @@ class MeshCache(Cache):
         if not self.enable_memory_cache and not self.enable_disk_cache:
             return None
         with contextlib.suppress(Exception):  # like DSPy's Cache, skip requests that cannot be hashed
-            return hashlib.sha256(VERSION + self.own.cache_key(request, ignored).encode()).digest()
+            return hashlib.sha256(VERSION + self.own.cache_key(with_server(request), ignored).encode()).digest()
         return None
 
 

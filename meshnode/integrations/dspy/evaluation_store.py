@@ -60,7 +60,8 @@ class EvaluationRecord:
             result = self._rows.result(
                 time.monotonic(), "local", retries=0, hedges=0, complete=complete, run=run.run_id
             )
-            result = replace(result, nodes={}, truncated=min(self.observer.truncated, len(rows)))
+            truncated, cached = (min(count, len(rows)) for count in (self.observer.truncated, self.observer.cached))
+            result = replace(result, nodes={}, truncated=truncated, cached=cached)
             run.add(rows)
             run.end_with(result)
         for warning in filter(None, [*measurement_warnings(result.summary()), run.save_error]):

@@ -158,6 +158,7 @@ class ForwardScheduler:
         if forward.observer is not None:
             forward.observer.add(*facts_of(forward.reply, self._nodes.names[node]))
             forward.observer.truncated += forward.reply.observed is not None and forward.reply.observed.truncated
+            forward.observer.cached += forward.reply.observed is not None and forward.reply.observed.cached
         if not forward.outcome.done():
             forward.outcome.set_result(forward.reply)
 

@@ -55,7 +55,7 @@ class ModelDispatcher:
         self._routes = ModelLoadBalancer(own, others)
         self._hedges: dict[str, Hedges] = {}
         self.attempt_limit = AttemptLimit()
-        self._ask = with_sharing(partial(self.attempt_limit.ask, send=self._dispatch), cache, self._upstream_of)
+        self._ask = with_sharing(partial(self.attempt_limit.ask, send=self._dispatch), cache, self.identity_of)
         self.retry_policy = ModelRetryPolicy()
         self.waits = RetryWaiters()
 
@@ -108,7 +108,8 @@ class ModelDispatcher:
         own = self._local(model)
         return [*self._remote(model).values(), *([own] if own is not None else [])]
 
-    def _upstream_of(self, model: str) -> bytes:
+    def identity_of(self, model: str) -> bytes:
+        """Return the fingerprint of what answers a model's requests now, which is part of every cache key."""
         return combined_upstream(endpoint.offer() for endpoint in self.endpoints_of(model))
 
     def _dispatch(self, call: Call, this: Round) -> Awaitable[Answer]:

@@ -46,16 +46,17 @@ class OpenRequest:
 class TaskRequests:
     """The model requests of one task. `extend` is called with each amount to add to its timeout.
 
-    followers: the tasks that wait for the response to one of its requests.
+    followers: the tasks that wait for the response to one of its requests. cached: the gateway's cache gave it one.
     """
 
-    __slots__ = ("_counted_until", "_extend", "_open", "_refused_at", "followers", "refusal", "waited_s")
+    __slots__ = ("_counted_until", "_extend", "_open", "_refused_at", "cached", "followers", "refusal", "waited_s")
 
     def __init__(self, extend: WaitListener) -> None:
         self._extend = extend
         self._open: set[OpenRequest] = set()
         self._counted_until = time.monotonic()
         self._refused_at = 0.0
+        self.cached = False
         self.followers: list[TaskRequests] = []
         self.refusal: Refusal | None = None
         self.waited_s = 0.0
@@ -97,7 +98,9 @@ class TaskRequests:
         return self.refusal
 
     def annotate(self, reply: TaskReply) -> TaskReply:
-        """Add the task's wait to its reply, and attribute its errors to an unhandled refusal."""
+        """Add the task's wait and cache hits to its reply, and attribute its errors to an unhandled refusal."""
+        if self.cached and reply.observed is not None:
+            reply = replace(reply, observed=replace(reply.observed, cached=True))
         if self.refusal is not None:
             if reply.error is not None:
                 reply = replace(reply, error=caused_by(reply.error, self.refusal))

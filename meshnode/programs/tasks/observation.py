@@ -54,7 +54,7 @@ def fact(kind: str, name: str, value: Any) -> Fact:
 class TaskObserver:
     """Collects the conditions that one task used. Thread-safe.
 
-    truncated: the task's responses that hit the token limit.
+    truncated: the task's responses that hit the token limit. cached: those that came from DSPy's cache.
     """
 
     def __init__(self, options: TaskOptions) -> None:
@@ -62,6 +62,7 @@ class TaskObserver:
         self.cache = options.cache
         self.facts: dict[Fact, None] = {}
         self.truncated = 0
+        self.cached = 0
         self._is_scoring = False
 
     def __deepcopy__(self, _: Any) -> TaskObserver:
@@ -82,6 +83,10 @@ class TaskObserver:
             self.add(fact("served_by", model, served_by))
         if finish_reason == "length" and not self._is_scoring:
             self.truncated += 1
+
+    def add_cache_hit(self) -> None:
+        """Record that a response came from a cache."""
+        self.cached += not self._is_scoring
 
     def start_scoring(self) -> None:
         """Mark the start of scoring.

@@ -280,6 +280,7 @@ function drawFigures(run) {
     : [bestScoreOf(run) ?? ["score", isScored(run) ? run.score.toFixed(2) : "–"], ["examples", formatNumber(run.done)], ["failed", String(run.failed)]];
   if (isScored(run) && run.interval) displayed.push(["95 % interval", formatInterval(run.interval)]);
   for (const [name, score] of Object.entries(run.summary.scores ?? {})) displayed.push([`score ${name}`, score.toFixed(2)]);
+  if (run.summary.cached) displayed.push(["rows with a cached response", formatNumber(run.summary.cached)]);
   if (run.summary.truncated) displayed.push(["truncated by max_tokens", String(run.summary.truncated)]);
   if (run.summary.latency_s?.median) displayed.push(["median latency", seconds(run.summary.latency_s.median)]);
   if (run.name) displayed.push(["name", run.name]);

@@ -348,7 +348,7 @@ def _observed_in(records: Iterable[RoleRun]) -> Observed | None:
     if not (parts := [one.observed for one in records if one.observed is not None]):
         return None
     facts = tuple(dict.fromkeys(fact for part in parts for fact in part.facts))
-    return Observed(facts, any(part.truncated for part in parts), parts[0].files)
+    return Observed(facts, any(part.truncated for part in parts), parts[0].files, any(one.cached for one in parts))
 
 
 def _account_of(record: Iterable[RoleRun]) -> Account:

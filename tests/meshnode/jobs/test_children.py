@@ -93,6 +93,20 @@ async def test_a_job_pays_for_each_submission_once(lab, node, server):
     assert len(server.asked) == paid + 2
 
 
+async def test_a_reusing_job_does_not_get_the_run_of_an_earlier_model(lab, server):
+    file, jobs, children = lab.folder / "models.toml", [], []
+    file.write_text("")
+    node = await lab.start("a", models_file=file)
+    await push(node.mesh, [file_of("app.py", APP.encode())], (), {})
+    for model in ("3b", "70b", "70b"):
+        file.write_text(f'[models.small]\nbase = "{server.base}"\nmodel = "{model}"')
+        await node.models.reload()
+        jobs.append(await lab.submit(node, SCRIPT, "evaluate", reuse=jobs[-1].id if jobs else None))
+        children += await results_of(jobs[-1])
+    assert children[0] != children[1] == children[2]
+    assert [one.json["model"] for one in server.asked] == ["3b", "3b", "70b", "70b"]
+
+
 async def test_a_restarted_job_is_told_that_its_run_has_an_earlier_app(lab, node):
     job = await lab.submit(node, SCRIPT, "evaluate", "fail")
     (child,) = await results_of(job)

@@ -133,3 +133,16 @@ async def test_a_selection_replays_its_decision_on_fewer_hosts(lab):
         assert chosen[:2] == ["mesh", "crash-tolerant"], log
         result, log, [again] = await finish(await lab.submit(node, ASK + SELECT, reuse=first.id, tags={"only": "a"}))
     assert (again, result.replay.requested, result.replay.replayed) == (chosen, 0, len(server.asked)), log
+
+
+async def test_a_selection_is_made_again_for_another_model(lab):
+    async with Stub(sample) as server:
+        file, jobs, requested = lab.folder / "models.toml", [], []
+        file.write_text("")
+        node = await lab.start("a", models_file=file)
+        for model in ("3b", "70b", "70b"):
+            file.write_text(f'[models.small]\nbase = "{server.base}"\nmodel = "{model}"')
+            await node.models.reload()
+            jobs.append(await lab.submit(node, ASK + SELECT, reuse=jobs[-1].id if jobs else None))
+            requested.append((await finish(jobs[-1]))[0].replay.requested > 0)
+    assert requested == [True, True, False]

@@ -1,0 +1,84 @@
+"""A cached answer belongs to the model that gave it: each way to call a model meets each way to change it."""
+
+import json
+
+import pytest
+
+from meshnode.core.runtime.loop_thread import LoopThread
+from meshnode.testing import Cluster
+from tests.meshnode.models.stub import Stub, completion
+
+APP = """
+import os, dspy, meshnode
+app = meshnode.App()
+server = app.variable("server", str, "")
+
+def ask(make_lm):
+    return lambda: lambda inputs: {"answer": make_lm()(inputs["question"])[0]}
+
+options = {"model_type": "chat"}
+app.program("mesh")(ask(lambda: dspy.LM("mesh/small", **options)))
+own = lambda: {"api_base": os.environ["_MESHNODE_MODELS_BASE"], "api_key": os.environ["_MESHNODE_MODELS_KEY"]}
+app.program("variables")(ask(lambda: dspy.LM("openai/small", **own(), **options)))  # as shipped code gets them
+app.program("direct")(ask(lambda: dspy.LM("openai/local", api_base=server.get(), api_key="none", **options)))
+
+def by_environment():
+    os.environ["OPENAI_BASE_URL"] = server.get()
+    return dspy.LM("openai/other", api_key="none", **options)
+
+app.program("environment")(ask(by_environment))
+
+@app.program("gateway")
+def gateway():
+    return lambda inputs, session: {"answer": session.models.chat("small", inputs["question"], temperature=0).text}
+"""
+
+
+@pytest.fixture
+def servers():
+    """Two servers, whose answers name the server, the model and the seed."""
+
+    def handler(name):
+        async def respond(request, write):
+            await completion(f"{name} {request.json['model']} {request.json.get('seed')}")(request, write)
+
+        return respond
+
+    loop, stubs = LoopThread("servers", subject="the servers", reopen="start them"), {}
+    for name in ("old", "new"):
+        stubs[name] = loop.run(Stub(handler(name)).__aenter__())
+    yield {name: stub.base for name, stub in stubs.items()}
+    loop.run(stubs["old"].die())
+    loop.close(stubs["new"].die())
+
+
+@pytest.mark.timeout(300)
+def test_no_cache_answers_for_an_earlier_model(servers, tmp_path):
+    (tmp_path / "app.py").write_text(APP)
+    (data := tmp_path / "data.jsonl").write_text('{"question": "a", "answer": ""}\n{"question": "b", "answer": ""}\n')
+    (file := tmp_path / "models.toml").write_text(f'[models.small]\nbase = "{servers["old"]}"\n')
+
+    def command(*arguments):
+        done = cluster.run("node-1", *arguments)
+        assert done.returncode == 0, done.stderr
+        return done.stdout
+
+    def evaluate(program):
+        result = json.loads(command("eval", program, str(data), "--metric", "exact", "--json"))
+        return {(row["prediction"] or {}).get("answer") or str(row) for row in result["results"]}, result.get("cached")
+
+    with Cluster(1, app="app:app", folder=tmp_path, models_file=file, lm_cache="8MiB", workers=1) as cluster:
+        for server, model, seed in [("old", "3b", None), ("old", "70b", None), ("new", "70b", None), ("new", "70b", 1)]:
+            forced = f"forced_params = {{seed = {seed}}}" if seed else ""
+            file.write_text(f'[models.small]\nbase = "{servers[server]}"\nmodel = "{model}"\n{forced}')
+            command("models", "reload")
+            for program in ("mesh", "variables", "gateway"):
+                assert evaluate(program) == ({f"{server} {model} {seed}"}, None), program
+                assert evaluate(program) == ({f"{server} {model} {seed}"}, 2), program
+        for server, base in servers.items():
+            command("vars", "set", "server", base)
+            for program, model in (("direct", "local"), ("environment", "other")):
+                assert evaluate(program) == ({f"{server} {model} None"}, None), program
+                assert evaluate(program) == ({f"{server} {model} None"}, 2), program
+        assert "2 of 2 rows" in command("eval", "mesh", str(data), "--metric", "exact")
+        assert "2 of 2 rows" in command("runs", "show", "last")
