@@ -91,20 +91,21 @@ class ScoreHistory(msgspec.Struct):
         """Return the script's own score, or None, and its source: `--score`, a held-out test or its last evaluation.
 
         The last evaluation may be that of a discarded candidate if an optimizer made it, or if the script has seen
-        a better one since its optimizer ended.
+        a better one since its optimizer ended. Baselines do not count.
         """
         if self.score_from:
             return self.score, "" if self.score is None else self.score_from
         if self.result is not None and self.result.held_out_score is not None:
             return self.result.held_out_score, "held-out"
-        own = list(takewhile(lambda one: not one.is_candidate, reversed(self.evaluations)))
-        if not own or own[0].is_baseline:
+        since_optimizer = takewhile(lambda one: not one.is_candidate, reversed(self.evaluations))
+        if not (own := [one for one in since_optimizer if not one.is_baseline]):
             return None, ""
         last = own[0]
         is_beaten = any(one.examples == last.examples and one.score > last.score for one in own)
         if is_beaten or (last.is_candidate is None and any(one.examples > last.examples for one in own)):
             return None, ""
-        return last.score, f"last evaluation (n={last.examples})"
+        source = "last evaluation" if last is self.evaluations[-1] else "optimized program"
+        return last.score, f"{source} (n={last.examples})"
 
     def job_summary(self) -> dict[str, Any]:
         """Return the fields for a job's summary."""

@@ -206,14 +206,15 @@ class SweepHandle:
         cost = None if spent is None or (spent.unpriced_calls and not spent.usd) else spent.usd
         if isinstance(report, MeshError):
             return SweepMember(run=record.run_id, status=status.status, reason=str(report), cost_usd=cost)
+        is_done = record.status == "done"  # otherwise the last evaluation may be only a baseline
         return SweepMember(
             run=record.run_id,
             status=status.status,
             reason=status.reason or report.warning,
             cost_usd=0.0 if spent is None and report.is_free else cost,
             values=report.values,
-            score=report.score,
-            score_from=report.score_from,
+            score=report.score if is_done else None,
+            score_from=report.score_from if is_done else "",
             seconds=report.seconds,
             host=report.host,
         )

@@ -20,8 +20,9 @@ _COLUMNS = ("status", "score", "score_from", "cost_usd", "seconds", "host", "run
 
 
 class SweepMember(msgspec.Struct, frozen=True, kw_only=True):
-    """One row. score_from: FILE:FIELD, "held-out", or "last evaluation" with its size. seconds: of all attempts.
+    """One row. Only a member that is done has a score. seconds: of all attempts.
 
+    score_from: FILE:FIELD, "held-out", or "last evaluation" or "optimized program" with its size.
     cost_usd: None if unknown. If no copy of the job can be read, it has no values, and `reason` says so.
     """
 

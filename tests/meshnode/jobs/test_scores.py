@@ -102,12 +102,14 @@ program, rows = dspy.Predict("a -> b"), [dspy.Example(a="1", b="2").with_inputs(
 evaluate = dspy.Evaluate(devset=rows, metric=lambda *_: 1)
 evaluate(lambda a: dspy.Prediction(b=a))
 dspy.LabeledFewShot().compile(program, trainset=rows)
-if sys.argv[1] == "again":
+if sys.argv[1] != "once":
     evaluate(lambda a: dspy.Prediction(b=a))
+sys.exit(sys.argv[1] == "crash")
 """
     node, folder = await lab.start("host"), write_files(lab.folder / "project", {"job.py": script})
-    sweep = await node.jobs.sweep(["job.py", "{n}"], each={"n": ["once", "again"]}, folder=folder)
-    assert [(one.status, one.score) for one in (await sweep.wait()).members] == [("done", None), ("done", 100)]
+    sweep = await node.jobs.sweep(["job.py", "{n}"], each={"n": ["once", "again", "crash"]}, folder=folder)
+    scores = [(one.status, one.score) for one in (await sweep.wait()).members]
+    assert scores == [("done", None), ("done", 100), ("failed", None)]
 
 
 COMPARISON = """
@@ -135,9 +137,8 @@ for program in (original, tuned, loaded, Pipeline(tuned), dspy.Predict(dspy.Sign
 async def test_a_baseline_that_is_evaluated_after_the_optimizer_is_not_the_score(lab):  # noqa: F811
     node = await lab.start("host")
     await (job := await lab.submit(node, COMPARISON)).wait()
-    assert (await job.progress()).score is None
+    assert (await job.progress()).score == 100
     with runs.load(job.id, runs=node.detached.store.url) as run:
         history = run.score_history()
     assert [one.is_baseline for one in history.evaluations] == [True, False, False, False, True]
-    history.evaluations.pop()
-    assert history.final_score()[0] == 100
+    assert history.final_score() == (100, "optimized program (n=1)")

@@ -85,6 +85,8 @@ def test_the_score_is_the_held_out_one_or_else_the_last():
     own = b'{"score":57,"examples":7,"at":2,"is_candidate":false}'
     recorder.add([b'{"score":70,"examples":100,"at":1,"is_candidate":true}', own], str)
     assert recorder.history.final_score() == (57, "last evaluation (n=7)")
+    recorder.add([b'{"score":58,"examples":7,"at":3,"is_candidate":false,"is_baseline":true}'], str)
+    assert recorder.history.final_score() == (57, "optimized program (n=7)")
     recorder.add([b'{"report":{},"held_out_score":61}'], str)
     assert recorder.history.final_score() == (61, "held-out")
 
