@@ -137,6 +137,8 @@ def revoke(node_id: str, authority: Path, node: MeshConnection, as_json: bool) -
         print_json(response)
     else:
         print_status(f"{node_id} is revoked. It still holds the mesh key: rotate that (`meshnode keys install`)")
+    if names := ", ".join(response.get("unreached", ())):
+        print_status(f"warning: could not reach {names}; it may be accepted there until the mesh is connected again")
 
 
 def _check_id(node_id: str) -> None:

@@ -25,6 +25,7 @@ from meshnode.server.node_protocol import ServedNode
 from meshnode.server.persistence_warning import persistence_warning
 from meshnode.server.responses import json_response
 from meshnode.server.routes import node_of
+from meshnode.server.unreached_nodes import unreached_nodes
 
 MAX_BODY_BYTES = 32 * 1024
 
@@ -72,9 +73,10 @@ async def add_key(request: Request) -> Response:
 
 
 async def revoke_key(request: Request) -> Response:
-    """Revoke a personal key on all nodes."""
-    name = (await parse_body(request, RevokeKeyBody, MAX_BODY_BYTES)).name
-    return json_response(await _commit(node_of(request), "key.revoke", name, RevokeKey(name)))
+    """Revoke a personal key on all nodes. `unreached` names those that may still accept it."""
+    node, name = node_of(request), (await parse_body(request, RevokeKeyBody, MAX_BODY_BYTES)).name
+    revoked = await _commit(node, "key.revoke", name, RevokeKey(name))
+    return json_response({**revoked, "unreached": await unreached_nodes(node.mesh)})
 
 
 async def change_shared_key(request: Request) -> Response:

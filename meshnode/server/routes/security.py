@@ -15,6 +15,7 @@ from meshnode.gateway.http.request_body import parse_body
 from meshnode.server.exposure import exposures
 from meshnode.server.responses import json_response
 from meshnode.server.routes import node_of
+from meshnode.server.unreached_nodes import unreached_nodes
 
 MAX_BODY_BYTES = 4096
 
@@ -38,13 +39,14 @@ async def reload_keys(request: Request) -> Response:
 
 
 async def revoke_certificate(request: Request) -> Response:
-    """Broadcast a revocation signed by the certificate authority."""
+    """Broadcast a revocation signed by the certificate authority. `unreached` names the nodes that may lack it."""
     body = await parse_body(request, Revocation, MAX_BODY_BYTES)
     try:
         statement = bytes.fromhex(body.statement)
     except ValueError as error:
         raise InvalidInput(f"body: {error}") from None
-    return json_response(node_of(request).revoke(statement))
+    revoked = (node := node_of(request)).revoke(statement)
+    return json_response({**revoked, "unreached": await unreached_nodes(node.mesh, revoked["revoked"])})
 
 
 ROUTES = [

@@ -19,6 +19,7 @@ from meshnode.models.middleware.throttle import Throttle
 from meshnode.storage import default_url, open_runs
 from tests.meshnode.gateway.test_personal_keys import CHAT, SHARED, Team
 from tests.meshnode.models.stub import Stub, completion, raw, whole
+from tests.meshnode.nodes import sees_voters
 from tests.support.waiting import until
 
 app = meshnode.App()
@@ -253,3 +254,14 @@ async def test_loopback_does_not_make_a_client_the_owner(
     for key, host in ((reader, "localhost"), (reader, "llm.example.com"), (None, "localhost")):
         assert not await sees(key, host)
     assert await is_offered_sign_in() == (http_read == "open")
+
+
+async def test_a_revocation_names_the_nodes_that_it_could_not_reach(team: Users) -> None:
+    node, *_ = [await team.node(name, gossip_profile="lan") for name in "abc"]
+    await sees_voters(node, 3)
+    for name in ("alice", "bob"):
+        await team.add(node, name)
+    assert (await team.send(node, "/models/keys/revoke", {"name": "alice"})).json()["unreached"] == []
+    await team.crash("c")
+    await team.elected()
+    assert (await team.send(node, "/models/keys/revoke", {"name": "bob"})).json()["unreached"] == ["c"]
