@@ -10,20 +10,22 @@ function formatLimit(one) {
 }
 
 function drawCosts(spent, { limits, waiting }) {
-  const rows = new Map(spent.map((one) => [`model ${one.model}`, { name: one.model, ...one }]));
+  // A crash leaves its requests' cost with their run, but without a model.
+  const rows = new Map(spent.map((one) => [`model ${one.model}`, { name: one.model || "interrupted requests", ...one }]));
   for (const one of limits) {
     const key = `${one.for} ${one.name}`;
     const limit = [rows.get(key)?.limit, formatLimit(one)].filter(Boolean).join("; ");
-    rows.set(key, { name: one.for === "model" ? one.name : key, ...rows.get(key), limit, ...(one.budget_usd && { budget: one }) });
+    const kind = one.for === "run" && one.name.startsWith("sweep-") ? "sweep" : one.for;
+    rows.set(key, { name: one.for === "model" ? one.name : one.run_name ? `${kind} ${one.run_name}` : key, ...rows.get(key), limit, ...(one.budget_usd && { budget: one }) });
   }
   $("costs").hidden = !rows.size;
-  sync($("cost-rows"), [...rows.values()], (one) => one.name,
+  sync($("cost-rows"), [...rows].map(([key, one]) => ({ ...one, key })), (one) => one.key,
     () => make("tr", {}, ...["name", "n", "n", "n optional"].map((name) => make("td", { class: name })), make("td", { class: "soft" }, make("span"), make("progress"))),
     (row, one) => {
       const [name, money, calls, tokens, limit] = row.children;
       setText(name, one.name);
-      set(name, "title", one.name);
-      setText(money, one.calls && one.unpriced_calls < one.calls ? spentOf({ ...one, unpriced_calls: 0 }) : one.budget ? usd(one.budget.spent_usd ?? 0) : "–");
+      set(name, "title", one.budget?.run_name ? `${one.name} (${one.budget.name})` : one.name);
+      setText(money, one.unpriced_calls < one.calls || one.unconfirmed_usd ? spentOf({ ...one, unpriced_calls: 0 }) : one.budget ? usd(one.budget.spent_usd ?? 0) : "–");
       set(money, "title", one.unpriced_calls ? `the price of ${formatNumber(one.unpriced_calls)} calls is unknown` : null);
       setText(calls, one.calls ? formatNumber(one.calls) : "–");
       setText(tokens, one.calls ? `${count(one.prompt_tokens)} + ${count(one.completion_tokens)}` : "–");

@@ -1,8 +1,6 @@
 // Shared by / and /runs: cells of run lists, and the unfinished detached runs with progress, spend and a cancel button.
 "use strict";
 
-const watchedRuns = new Set(); // a run that ends while the page is open stays listed
-
 const isUnfinished = (run) => ["queued", "running", "paused"].includes(run.status);
 
 const RUN_STATES = { done: "alive", running: "opening", paused: "paused", failed: "dead" }; // reuses the member state colors
@@ -42,9 +40,8 @@ function describeProgress(run) {
 
 // Returns the runs shown.
 function drawDetachedRuns() {
-  const runs = state.detached;
-  for (const run of runs.filter(isUnfinished)) watchedRuns.add(run.run);
-  const shown = runs.filter((run) => watchedRuns.has(run.run));
+  const shown = state.detached.filter(isUnfinished);
+  setText($("detached-title"), shown.some((run) => run.status === "paused") ? "Queued, running and paused" : "Queued and running");
   $("detached-stale").hidden = !state.stale.has("detached");
   sync($("detached-runs"), shown, (run) => run.run, (run) => {
     const title = run.name || run.run;
@@ -55,11 +52,10 @@ function drawDetachedRuns() {
       make("div", { class: "gauge" }, make("progress", { max: run.total, "aria-label": `Progress of ${title}` }), make("span", { class: "aside" })),
       make("div", { class: "aside" }), make("div", { class: "aside" }));
   }, (item, run) => {
-    const [top, gauge, details, reason] = item.children, [bar, share] = gauge.children, [, status, cancel] = top.children;
+    const [top, gauge, details, reason] = item.children, [bar, share] = gauge.children, [, status] = top.children;
     setText(status, run.status);
     set(status, "data-state", PILL_STATES[run.status]);
     item.classList.toggle("paused", run.status === "paused");
-    cancel.hidden = !isUnfinished(run);
     if (run.kind === "job") drawBudget(bar, run.spent_usd, run.budget, run.name || run.run); // its total is unknown
     else bar.value = run.done;
     showText(share, run.kind === "job" && run.budget ? `${Math.round((100 * (run.spent_usd ?? 0)) / run.budget)} % of the budget is spent` : "");

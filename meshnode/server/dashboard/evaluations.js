@@ -1,12 +1,12 @@
 // The evaluations and optimizations that nodes are running for a waiting caller, with links to their stored runs.
 "use strict";
 
-// Returns the evaluations shown. A detached one is listed with the detached runs, and a stored one that has finished
+// Returns the evaluations shown. A detached one is listed with the detached runs, and a stored one that has ended
 // with the recent runs.
 function drawEvaluations() {
   const stored = new Map((state.runs ?? []).map((run) => [run.run_id, run])), detached = new Set(state.detached.map((run) => run.run));
   const found = state.evaluations.map((one) => ({ ...one, key: `${one.node_id} ${one.number}` }))
-    .filter((one) => !detached.has(one.run) && !(one.state === "done" && stored.has(one.run)));
+    .filter((one) => !detached.has(one.run) && (one.state === "running" || !one.run));
   sync($("evaluations"), found, (one) => one.key,
     () => make("li", {}, make("div", { class: "row" }, make("b", {}, make("a")), make("span")), make("progress", { max: 1 }), make("div", { class: "row aside" }, make("span"), make("span")), make("div", { class: "aside" })),
     (item, one) => {

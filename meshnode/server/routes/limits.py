@@ -19,6 +19,7 @@ from starlette.routing import Route
 
 from consensus.machines.composite import Machine
 from consensus.machines.ledger import NANO, NONE, Account, Limit
+from consensus.machines.runs import sweep_of
 from meshnode.core.audit import audit
 from meshnode.errors import InvalidInput
 from meshnode.gateway.http.request_body import parse_body
@@ -54,6 +55,10 @@ async def list_limits(request: Request) -> Response:
         for account, known in state.machine.ledger
         if model is None or split_server(account)[0] == f"model {model}"
     ]
+    names = {sweep_of(one.run_id) or one.run_id: one.spec.name for one in state.machine.runs}
+    for one in limits:
+        if one["for"] == "run" and names.get(one["name"]):
+            one["run_name"] = names[one["name"]]
     if model is None:
         return json_response({"limits": limits, "waiting": dict(waiting)})
     model_waiting = {

@@ -84,3 +84,19 @@ def test_charts_have_axes(page, complaints):  # noqa: F811
         ["20", "40", "$0", "$2.00", "dollars per run", "score"]
     )
     assert complaints == []
+
+
+def test_ended_work_leaves_the_first_panel_and_every_spend_row_has_a_name(page, complaints):  # noqa: F811
+    from playwright.sync_api import expect
+
+    interrupted = {"model": "", "usd": 0, "unconfirmed_usd": 2, "calls": 0, "unpriced_calls": 0}
+    budget = {"for": "run", "name": "sweep-0123456789", "run_name": "grid", "budget_usd": 5, "budget_per": "ever"}
+    responses = {"/models/spent": [interrupted], "/models/limits": {"limits": [budget], "waiting": {}}}
+    attached = {"node_id": "alpha", "number": 1, "program": "qa", "run": "own", "state": "running"}
+    show(page, {**ALONE, "detached": [JOB], "evaluations": [attached]}, responses)
+    expect(page.locator("#cost-rows td:first-child")).to_have_text(["interrupted requests", "sweep grid"])
+    expect(page.locator("#cost-rows tr").first).to_contain_text("$2.00 unconfirmed")
+    expect(page.locator("#detached li")).to_have_count(2)
+    push_update(page, {"detached": [JOB | {"status": "cancelled"}], "evaluations": [attached | {"state": "stopped"}]})
+    expect(page.locator("#detached")).to_be_hidden()
+    assert complaints == []
