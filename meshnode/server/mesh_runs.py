@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Collection, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from typing import Any, ClassVar, Literal, TypeAlias
+from typing import Any, ClassVar, Literal, NamedTuple, TypeAlias
 
 import msgspec
 
@@ -18,6 +18,7 @@ from meshnode.errors import InvalidInput, MeshError, Unreachable
 from meshnode.mesh import Request
 from meshnode.server.node_protocol import ServedNode
 from meshnode.server.responses import to_json
+from meshnode.storage.copies import PRUNED, fence_of
 from meshnode.storage.remote import RemoteRuns
 from meshnode.storage.run_liveness import MESH_STATUS
 from meshnode.storage.runs import LAST, MESH, NAME, Run, is_generated_id, user_in
@@ -41,6 +42,22 @@ class QueryRuns(Request[bytes], array_like=True, frozen=True):
     given: dict[str, str]
 
 
+class GetFences(Request[dict[str, int]], array_like=True, frozen=True):
+    """Request for the fencing tokens of a peer's copies of these runs. The newest copy has the highest."""
+
+    command: ClassVar[str] = "mesh.observe.fences"
+    reply: ClassVar[Any] = dict[str, int]
+
+    run_ids: list[str]
+
+
+class NewestCopy(NamedTuple):
+    """The newest reachable copy of a detached run."""
+
+    node: str
+    fence: int
+
+
 class MeshRuns:
     """The stored runs of a whole mesh, filtered by who is asking.
 
@@ -57,22 +74,47 @@ class MeshRuns:
     def serve(self) -> None:
         """Register the handler for peers' queries."""
         self._mesh.serve(QueryRuns, lambda message, _caller: self._query_local(message.question, message.given))
+        self._mesh.serve(GetFences, lambda message, _caller: self._local_fences(message.run_ids))
 
     async def newest(self, params: Mapping[str, str], only: Collection[str] | None = None) -> list[dict[str, Any]]:
         """List the newest runs of all responsive nodes, or of this one and `only`. A run with copies appears once."""
         records, me = await self._records(), self._mesh.me.node_id
         lists = {me: await self._query_local("list", params), **await self._query_peers("list", params, LIST_S, only)}
         names = {member.node_id: member.name for member in self._mesh.members()}
-        runs: dict[str, dict[str, Any]] = {}
+        copies: dict[str, dict[str, Any]] = {}  # by run and node
         for node, listed in lists.items():
             for run in msgspec.json.decode(listed):
-                record = records.get(run["run_id"])
-                if record is not None and record.status == "deleted":
-                    continue
-                if run["run_id"] not in runs or (record is not None and node in _holders(record)):
-                    runs[run["run_id"]] = {**_with_status(run, record), "node": node, "node_name": names.get(node)}
-        ordered = sorted(runs.values(), key=lambda run: (run["created"], run["run_id"]), reverse=True)
+                copies.setdefault(run["run_id"], {})[node] = run
+        holders = {run: [one for one in _holders(records.get(run)) if one in found] for run, found in copies.items()}
+        differing = [run for run, found in copies.items() if not holders[run] and _differ(found.values())]
+        newest, runs = await self.newest_copies(differing), []
+        for run, found in copies.items():
+            if (record := records.get(run)) is None or record.status != "deleted":
+                preferred = [*holders[run], *([newest[run].node] if run in newest else ()), *found]
+                node = next(one for one in preferred if one in found)
+                runs.append({**_with_status(found[node], record), "node": node, "node_name": names.get(node)})
+        ordered = sorted(runs, key=lambda run: (run["created"], run["run_id"]), reverse=True)
         return ordered[: int(params.get("limit", 100))]  # validated by the local query
+
+    async def newest_copies(self, run_ids: list[str]) -> dict[str, NewestCopy]:
+        """Compare the copies of detached runs that no record lists, as after the restore of an older backup."""
+        if not run_ids:
+            return {}
+        peers = await request_all(self._mesh, self._peers(), GetFences(run_ids), timeout_s=LIST_S)
+        newest: dict[str, NewestCopy] = {}
+        for node, fences in {self._mesh.me.node_id: await self._local_fences(run_ids), **peers.replies}.items():
+            for run, fence in fences.items():
+                if run not in newest or fence > newest[run].fence:
+                    newest[run] = NewestCopy(node, fence)
+        return newest
+
+    async def _local_fences(self, run_ids: list[str]) -> dict[str, int]:
+        store = self._node.detached.store
+        with suppress(MeshError):  # a broken store has nothing to offer
+            if self._mesh.me.role == "node" and await store.may_have_copies():
+                fences = await store.fences()
+                return {run: fences[run] for run in run_ids if fences.get(run, PRUNED) != PRUNED}
+        return {}
 
     async def find(self, run: str) -> str:
         """Translate a name or "last" into the id of the newest such run. An id or an unknown name is returned as it is.
@@ -116,14 +158,14 @@ class MeshRuns:
         """Run a query where `params["run"]` is stored. node: a hint. Raises InvalidInput for an unknown run."""
         run, record = await self.resolve(params["run"])
         params = {**params, "run": run}
-        for holder in _holders(record) if record is not None else ():
+        has_status = query == "run" or (query == "records" and params.get("kind", "run") == "run")
+        for holder in _holders(record):
             with suppress(MeshError):
                 response = await self._query_node(holder, query, params)
-                has_status = query == "run" or (query == "records" and params.get("kind", "run") == "run")
                 return to_json(_with_status(msgspec.json.decode(response), record)) if has_status else response
         # Other nodes may share a holder's database. An unlisted copy may be stale, so it reports its own status.
         try:
-            return await self._query_any(query, params, node)
+            return await (self._query_newest if has_status else self._query_any)(query, params, node)
         except InvalidInput:
             if record is None and (problem := self._mesh.state.freshness.problem):
                 raise Unreachable(f"no reachable node has run {run}, and {problem}") from None
@@ -183,7 +225,7 @@ class MeshRuns:
         if record is not None:
             return run_id, record, "detached"
         try:
-            run = msgspec.json.decode(await self._query_any("records", {"run": run_id}, ""), type=Run)
+            run = msgspec.json.decode(await self._query_newest("records", {"run": run_id}, ""), type=Run)
         except (InvalidInput, Unreachable):
             return run_id, None, None
         if not run.settings.get("detached") or run.settings.get(MESH) != self._node.ready["mesh_id"]:
@@ -193,7 +235,9 @@ class MeshRuns:
         await self._mesh.state.barrier("linearizable")  # its submission may have just ended
         if (record := self._mesh.state.machine.runs.get(run_id)) is not None:
             return run_id, record, "detached"
-        return run_id, None, "upload" if run.state == "running" else "attached"  # an ended run has lost its record
+        copy = (await self.newest_copies([run_id])).get(run_id)
+        has_started = run.state != "running" or (copy is not None and copy.fence >= fence_of(1))
+        return run_id, None, "attached" if has_started else "upload"  # one that has started has lost its record
 
     async def discard_upload(self, name: str) -> str:
         """Delete the copies of an interrupted submission, and return its id. Raises InvalidInput for any other run."""
@@ -203,18 +247,30 @@ class MeshRuns:
         await self._node.detached.submitter.discard(run_id)
         return run_id
 
+    async def _query_newest(self, query: str, params: Mapping[str, str], hint: str) -> bytes:
+        """Like `_query_any`, for a response with the run's settings. Later queries go to the same copy."""
+        run, response = params["run"], await self._query_any(query, params, hint)
+        is_detached = msgspec.json.decode(response)["settings"].get("detached")
+        if not is_detached or (copy := (await self.newest_copies([run])).get(run)) is None:
+            return response
+        self._remember(run, copy.node)
+        return await self._query_any(query, params, hint)
+
+    def _remember(self, run: str, node: str) -> None:
+        if len(self._locations) >= MAX_LOCATIONS:
+            self._locations.clear()
+        self._locations[run] = node
+
     async def _query_any(self, query: str, params: Mapping[str, str], hint: str) -> bytes:
         """Try the likely nodes, then search the mesh."""
         run, errors = params["run"], []
-        for node in filter(None, dict.fromkeys([hint, self._locations.get(run), self._mesh.me.node_id])):
+        for node in filter(None, dict.fromkeys([self._locations.get(run), hint, self._mesh.me.node_id])):
             try:
                 return await self._query_node(node, query, params)
             except MeshError as error:
                 errors.append(error)
         for node in await self._query_peers("rows", {"run": run}, LOCATE_S):  # selects no row
-            if len(self._locations) >= MAX_LOCATIONS:
-                self._locations.clear()
-            self._locations[run] = node
+            self._remember(run, node)
             return await self._query_node(node, query, params)
         raise errors[-1]
 
@@ -248,8 +304,12 @@ class MeshRuns:
         return await asyncio.to_thread(execute)
 
 
-def _holders(record: RunRecord) -> list[str]:
-    return [copy.node for copy in record.copies]
+def _holders(record: RunRecord | None) -> list[str]:
+    return [] if record is None else [copy.node for copy in record.copies]
+
+
+def _differ(copies: Collection[Mapping[str, Any]]) -> bool:
+    return len({(one["state"], one.get("score")) for one in copies}) > 1
 
 
 def _with_status(run: dict[str, Any], record: RunRecord | None) -> dict[str, Any]:

@@ -26,7 +26,7 @@ from meshnode.jobs.receipt import economy_hint, receipt_pairs
 
 if TYPE_CHECKING:
     from meshnode.jobs.reader import JobReader
-    from meshnode.storage.runs import Runs
+    from meshnode.storage.runs import Run, Runs
 
 T = TypeVar("T")
 
@@ -58,7 +58,7 @@ def follow_log(run: str, node: MeshConnection, *, follow: bool, stream: TextIO |
         piece = get_with_retries(node, f"/jobs/{piece['run']}/log?offset={piece['next']}")
 
 
-def print_local_log(run: str) -> None:
+def print_local_log(run: str, node: MeshConnection) -> None:
     """Print the log of the newest job of this name in this machine's run store. Raises InvalidInput if it has none."""
     from meshnode.jobs import api
 
@@ -66,10 +66,10 @@ def print_local_log(run: str) -> None:
         async for text in api.follow_log(job):
             write_output(text, result_stream())
 
-    _read_local_job(run, print_log)
+    _read_local_job(run, node, print_log)
 
 
-def save_local_job(status: Mapping[str, Any], out: Path, *, as_json: bool) -> None:
+def save_local_job(status: Mapping[str, Any], node: MeshConnection, out: Path, *, as_json: bool) -> None:
     """Like `wait_for_job`, for an ended job without a record in the mesh, as after the restore of an older backup."""
     import msgspec
 
@@ -78,13 +78,19 @@ def save_local_job(status: Mapping[str, Any], out: Path, *, as_json: bool) -> No
     async def save(job: JobReader) -> tuple[dict[str, Any], dict[str, Path]]:
         return msgspec.to_builtins(await job.result()), await api.download(job, out)
 
-    result, saved = _read_local_job(status["run"], save)
+    result, saved = _read_local_job(status["run"], node, save)
+    if status["status"] not in ("done", "failed", "stopped"):
+        print_status("warning: no reachable copy of this job has ended; a host that is down may have a newer one")
     outcome = {"status": status["status"], "score": status["score"], "spent_usd": None}
     finish_job(result | outcome, saved, "", as_json=as_json)
 
 
-def _read_local_job(run: str, read: Callable[[JobReader], Awaitable[T]]) -> T:
-    """Apply `read` to a job in this machine's run store. Raises InvalidInput if it has none."""
+class OutdatedCopy(InvalidInput):
+    """Another host has a newer copy of a job than this machine, or the only one."""
+
+
+def _read_local_job(run: str, node: MeshConnection, read: Callable[[JobReader], Awaitable[T]]) -> T:
+    """Apply `read` to a job in this machine's run store. Raises InvalidInput if it has none, or an outdated one."""
     import asyncio
 
     from meshnode.detached.local_store import LocalStore
@@ -92,16 +98,27 @@ def _read_local_job(run: str, read: Callable[[JobReader], Awaitable[T]]) -> T:
     from meshnode.jobs.reader import JobReader
     from meshnode.storage.runs import matching_runs
 
-    def find(runs: Runs) -> str | None:
-        return next((one.run_id for one in matching_runs(runs, run) if one.kind == KIND), None)
+    newest = None
+    with suppress(MeshError):  # a job that ran with --here needs no mesh
+        newest = get(node, f"/data/runs/{quote(run, safe='', errors='replace')}/resolve?copy").get("newest_copy")
+
+    def find(runs: Runs) -> Run | None:
+        return next((one for one in matching_runs(runs, run) if one.kind == KIND), None)
+
+    async def is_current(store: LocalStore, job: Run, fence: int) -> bool:
+        """Repairs raise the fence too, but do not change a job that is done."""
+        return job.state == "done" or (await store.fences()).get(job.run_id, -1) >= fence
 
     async def find_and_read(store: LocalStore) -> T:
         try:
-            if not await store.may_have_copies() or (run_id := await store.call(find)) is None:
+            job = await store.call(find) if await store.may_have_copies() else None
+            if newest and not (job and await is_current(store, job, newest["fence"])):
+                raise OutdatedCopy(f"the newest copy of job {run} is on {newest['node']}; run this command there")
+            if job is None:
                 raise InvalidInput(
                     f"the mesh has no record of job {run}; to save its files, run this on a host that stores it"
                 )
-            return await read(JobReader.in_store(store, run_id))
+            return await read(JobReader.in_store(store, job.run_id))
         finally:
             await store.close()
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -113,7 +114,7 @@ def wait(
         return
     if target.form == "attached" and out and _attached_status(target.run, node)["kind"] == "job":
         _reject("job", {"--junit": junit, "--fail-under": fail_under})
-        save_local_job(_attached_end(target.run, node), out, as_json=as_json)
+        save_local_job(_attached_end(target.run, node), node, out, as_json=as_json)
         return
     found = get(node, _detached_path(run, target))
     if found["kind"] == "job":
@@ -157,6 +158,7 @@ def cancel(run: str, node: MeshConnection, as_json: bool) -> None:
     """End a detached run or a demo selection, keeping its finished rows.
 
     It cannot be resumed afterwards. To stop a run for a while, use `runs pause`.
+    If the run had finished before a retry, only the retry ends.
     """
     target = resolve(run, node)
     if target.form == "attached" and _cancel_selection(target.run, node):
@@ -197,6 +199,8 @@ def resume(
     else:
         body |= {"budget": budget, "retry_failed": retry_failed}  # earlier releases know only this spelling
     after = _control("resume", run, target, node, body, as_json=as_json)
+    if retry_failed:
+        _name_retried_code(target.run, node)
     charged = (after.get("spent_usd") or 0.0) + (after.get("unconfirmed_usd") or 0.0)
     if budget is not None and charged and budget <= charged:
         print_status(
@@ -231,6 +235,17 @@ def _control(action: str, run: str, target: Target, node: MeshConnection, body: 
     else:
         print_run_status(after, as_json=as_json)
     return after
+
+
+def _name_retried_code(run_id: str, node: MeshConnection) -> None:
+    """Say that a retry ignores later edits, since users often fix their program before they retry."""
+    from meshnode.programs.tasks.run_code import CODE
+
+    with suppress(MeshError):  # the retry is queued all the same
+        if CODE in get(node, f"/data/runs/{run_id}/records")["settings"]:
+            print_status("the retry runs the old code, which was submitted with the run; for edits, start a new run")
+        else:
+            print_status("the retry runs the code that the nodes have; edits need a `meshnode push` or a restart first")
 
 
 def _cancel_selection(run_id: str, node: MeshConnection) -> bool:

@@ -3,7 +3,8 @@
 GET /data/runs                        the mesh's newest runs, each with the node that stores it;
                                       `from=ID,ID` asks only these nodes and this one
 GET /data/runs/RUN                    one run's settings, score, trials and program state
-GET /data/runs/RUN/resolve            the id that a name or "last" means, and the form of that run
+GET /data/runs/RUN/resolve            the id that a name or "last" means, and the form of that run;
+                                      `copy` adds the newest copy of a run that has lost its record
 GET /data/runs/RUN/end                responds when an attached run with this id ends, or else after two seconds
 GET /data/runs/RUN/scores             every row's index and score, in columns
 GET /data/runs/RUN/rows?at=3,1,2      these rows, truncated unless `whole` is given
@@ -23,6 +24,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
+from meshnode.detached.status import node_name
 from meshnode.evaluation.active_runs import wait_for_end
 from meshnode.server.machine_owner import is_from_owner
 from meshnode.server.mesh_runs import MeshRuns
@@ -64,9 +66,12 @@ class RunRoutes:
         return json_response({"ended": await wait_for_end(self._mesh.live, request.path_params["run"], END_WAIT_S)})
 
     async def _resolve(self, request: Request) -> Response:
-        run, record, form = await (await self._runs_for(request)).identify(request.path_params["run"])
-        owner = {} if record is None else {"by": record.spec.by}
-        return json_response({"run": run, "detached": record is not None, "form": form, **owner})
+        runs = await self._runs_for(request)
+        run, record, form = await runs.identify(request.path_params["run"])
+        more: dict[str, object] = {} if record is None else {"by": record.spec.by}
+        if form == "attached" and "copy" in request.query_params and (found := await runs.newest_copies([run])):
+            more["newest_copy"] = {"node": node_name(self._mesh, found[run].node), "fence": found[run].fence}
+        return json_response({"run": run, "detached": record is not None, "form": form, **more})
 
     async def _discard(self, request: Request) -> Response:
         run = await (await self._runs_for(request)).discard_upload(request.path_params["run"])
