@@ -245,11 +245,11 @@ def _of_bill(world, run):
         ]
         if late := [one.prompt for one in charges if one.at > max([cancelled_at, *thaws]) + CANCEL_S]:
             yield "spends after its end", late
-    # A search may repeat a prompt by itself, and an outage is probed with a finished example.
+    # A search may repeat a prompt by itself, and failures are probed with a finished example.
     faults = _faults_of(world, run)
     if run.workload.work not in ("optimization", "selection"):
         repeated = [one.prompt for one in charges if any(_had_stored(earlier, one, faults) for earlier in charges)]
-        if len(repeated) > 2 * len(faults):
+        if len(repeated) > 2 * (len(faults) + run.is_flagged):
             yield "paid again", repeated
     # A tight budget may cut a response short, which is then requested again.
     if _is_bystander(run, faults) and all(cents == AMPLE_CENTS for _, cents in run.budgets):

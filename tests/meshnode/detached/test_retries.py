@@ -54,7 +54,8 @@ async def half_retried(lab, node):
         if status.progress:
             assert (status.score, status.failed) in [(65, 4), (67.5, 3), (70, 2)]
             if status.failed == 2:
-                return run
+                break
+    return run
 
 
 async def test_a_stopped_attached_retry_leaves_the_run_finished(lab):
