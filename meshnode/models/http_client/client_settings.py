@@ -27,7 +27,9 @@ class ClientSettings(msgspec.Struct, frozen=True, kw_only=True):
         """Return the settings with which a client that follows the usual variables would reach a URL."""
         parts, proxies = urlsplit(url), getproxies()
         proxy = None if proxy_bypass(parts.netloc) else proxies.get(parts.scheme) or proxies.get("all")
-        files = [os.environ.get(name) for name in ("NODE_EXTRA_CA_CERTS", "CURL_CA_BUNDLE")]
+        proxy = f"http://{proxy}" if proxy and "://" not in proxy else proxy
+        names = ("NODE_EXTRA_CA_CERTS", "CURL_CA_BUNDLE", "REQUESTS_CA_BUNDLE", "DENO_CERT")
+        files = [os.environ.get(name) for name in names]
         own = [(file, None, None) for file in files if file and os.path.isfile(file)]
         return cls(proxy=proxy, authorities=((*ssl.get_default_verify_paths()[:2], None), *own))
 
