@@ -27,11 +27,14 @@ LEGACY_DIGEST_BYTES = HASH_BYTES + 8
 IGNORED_FIELDS = frozenset({
     "user", "safety_identifier", "metadata", "requestMetadata", "service_tier", "serviceTier", "performanceConfig",
     "prompt_cache_key", "prompt_cache_options", "prompt_cache_retention", "cache_control", "cache_prompt", "cache_salt",
-    "keep_alive",
+    "keep_alive", "client_metadata",
 })  # fmt: skip
 #: Cache hints among the messages: Anthropic's, OpenAI's and Bedrock's. Quotes within a string are escaped.
 _HINT = rb'(?:"cache_control":\{"type":"ephemeral"|"prompt_cache_breakpoint":\{"mode":"explicit")(?:,"ttl":"\w+")?\}'
 _CACHE_HINTS = re.compile(rb',%b|%b,|,\{"cachePoint":\{"type":"default"(?:,"ttl":"\w+")?\}\}' % (_HINT, _HINT))
+#: Claude Code's first system block, which has new ids each time, and Codex's labels on each input item.
+_BILLING_BLOCK = re.compile(rb'(?<="text":"x-anthropic-billing-header:)(?: \w+=[\w.-]*;)+')
+_ITEM_LABELS = ("id", "internal_chat_message_metadata_passthrough")
 _REPEATABLE = re.compile(rb'"temperature":0(?:\.0)?[,}]|"(?:random_)?seed":\d')
 _MODEL_HEADER = re.compile(r"model|deployment|provider|variant|adapter|guardrail|target|virtual-key|config|beta")
 #: Headers for transport, credentials, tracing and the client's description. Any other may change the answer.
@@ -51,13 +54,17 @@ class RequestKey:
 
     def __init__(self, call: Call, caller: bytes, server: str, mask: Mask) -> None:
         """caller: its `x-meshnode-caller` header, or b"". server: see `Client`. mask: see `OwnValues.mask`."""
-        self.call, self.server, self._mask = call, server, mask
+        self.call, self.server, self._mask, self._label = call, server, mask, caller
         self._target, self._body = f"{call.form} {call.model!r} {server!r} ", essential_body(call.body)
         if chosen := [pair for pair in call.headers.items() if _may_change_answer(pair[0])]:
             self._target += f"{sorted(chosen)!a} "
         self.exact = _hash(self._target, self._body)
         self.caller = blake2b(caller, digest_size=8).digest()
         self.is_cached = caller.startswith(CACHED)
+
+    def at(self, server: str) -> RequestKey:
+        """Return the key of the same request to another server."""
+        return RequestKey(self.call, self._label, server, self._mask)
 
     @cached_property
     def raw(self) -> bytes:
@@ -107,11 +114,20 @@ def essential_body(body: bytes) -> bytes:
     try:
         request = msgspec.json.decode(body)
         if isinstance(request, dict):  # the order of nested keys, such as a schema's, does reach the model
+            if "client_metadata" in request and isinstance(request.get("input"), list):
+                request["input"] = [_without_labels(item) for item in request["input"]]
             request = {name: request[name] for name in sorted(request.keys() - IGNORED_FIELDS)}
         body = encode(request)
     except UNDECODABLE:
         return body
+    body = _BILLING_BLOCK.sub(b"", body) if b"x-anthropic-billing-header:" in body else body
     return _CACHE_HINTS.sub(b"", body) if b"cache" in body else body
+
+
+def _without_labels(item: object) -> object:
+    if not isinstance(item, dict) or item.keys() <= {"type", "id"}:  # a reference has only its id
+        return item
+    return {name: value for name, value in item.items() if name not in _ITEM_LABELS}
 
 
 @lru_cache(256)

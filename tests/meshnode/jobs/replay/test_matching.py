@@ -1,12 +1,13 @@
 """Which recorded response a request gets, and what the report says when it gets none."""
 
+import json
 from datetime import UTC, datetime
 
 import pytest
 
 from meshnode.jobs.replay import attempt_gateway
 from meshnode.jobs.replay.own_values import OwnValues
-from meshnode.jobs.replay.request_keys import RequestKey
+from meshnode.jobs.replay.request_keys import RequestKey, essential_body
 from meshnode.jobs.replay.rows import RowCodec
 from meshnode.models.request_types import Answer, Call
 from tests.meshnode.jobs.replay.conftest import Job, chat, sample
@@ -103,3 +104,17 @@ def test_rows_keep_other_content_types_and_the_server(content_type: str, body: b
     replayed = recording.answer(recording.response.body)
     assert (replayed.body, replayed.headers["content-type"]) == (body, content_type)
     assert key.exact != other.exact
+
+
+def test_the_billing_and_tracing_ids_of_coding_agents_are_ignored() -> None:
+    def of_claude_code(label, text):
+        system = [{"type": "text", "text": f"x-anthropic-billing-header: cc_version=2.1.3; cch={label}; {text}"}]
+        return {"system": system}
+
+    def of_codex(label, text):
+        item = {"id": label, "content": "hi", "internal_chat_message_metadata_passthrough": {"turn_id": label}}
+        return {"client_metadata": {"turn_id": label}, "input": [item, {"type": "item_reference", "id": text}]}
+
+    for request in (of_claude_code, of_codex):
+        first, relabeled, other = (essential_body(json.dumps(request(*one)).encode()) for one in ("ax", "bx", "ay"))
+        assert first == relabeled != other
