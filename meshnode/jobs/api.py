@@ -5,13 +5,14 @@ from __future__ import annotations
 import asyncio
 import os
 import secrets
+import shlex
 import tempfile
 from collections.abc import AsyncIterable, AsyncIterator, Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Unpack
+from typing import Any, Unpack
 
 import msgspec
 import structlog
@@ -20,7 +21,7 @@ from channels.text import readable
 from consensus.machines.runs import SWEEP_ID, Copy, RunRecord, RunSpec, member_id, sweep_of
 from meshnode.cluster.security.keyfile import KeyFile, make_key
 from meshnode.cluster.security.keyring import KeyRing
-from meshnode.core.audit import audit, current_actor
+from meshnode.core.audit import audit, current_actor, current_user
 from meshnode.core.cleanup import uninterrupted
 from meshnode.detached.api import DetachedRuns, RunHandle
 from meshnode.detached.children import Parent
@@ -43,15 +44,15 @@ from meshnode.jobs.handle import JobHandle as JobHandle
 from meshnode.jobs.handle import download as download
 from meshnode.jobs.handle import follow_log as follow_log
 from meshnode.jobs.host import JobHost, no_host
-from meshnode.jobs.in_place import FOLDER_SETTING, InPlaceExecution, title_of
+from meshnode.jobs.in_place import InPlaceExecution, Invocation, title_of
 from meshnode.jobs.job_secrets import erase_secrets, erase_secrets_of_ended_jobs, seal
-from meshnode.jobs.local_command import LocalCommand
 from meshnode.jobs.parts import KIND, JobState, json_part
 from meshnode.jobs.reader import JobReader, JobResult
 from meshnode.jobs.recovery import maintain_folders
 from meshnode.jobs.replay.notes import choice_pages
 from meshnode.jobs.replay.shared_attempt import decision_parts
 from meshnode.jobs.request import JobOptions, JobRequest, Package, package
+from meshnode.jobs.reuse import FOLDER_SETTING, SERVERS_SETTING, Reuse, exported_servers, newest_here, why_no_match
 from meshnode.jobs.sweeps import grid
 from meshnode.jobs.sweeps.handle import SweepHandle
 from meshnode.jobs.sweeps.reports import serve_reports
@@ -62,7 +63,7 @@ from meshnode.models.limits.run_budget import within_budget
 from meshnode.shipping.project import project_chunks
 from meshnode.shipping.sealing import UNSEALED_WARNING, Sealer, has_settings, older_hosts
 from meshnode.storage.copies import Delta, Part, fence_of
-from meshnode.storage.runs import LAST, NAME, Run, Runs, all_runs, new_run, new_run_id, resolve_run
+from meshnode.storage.runs import LAST, NAME, Run, new_run, new_run_id, resolve_run, user_in
 
 log = structlog.get_logger("meshnode.jobs")
 
@@ -325,19 +326,22 @@ class Jobs:
         return job, interrupted if running.cancelled() else running.result()
 
     async def run_in_place(
-        self, command: LocalCommand, options: Mapping[str, object], notify: Callable[[str], None]
+        self, invocation: Invocation, options: Mapping[str, object]
     ) -> tuple[JobReader, MeshError | None]:
-        """Like `run_here`, for a command that runs once, where it is. notify: see `InPlaceExecution`."""
+        """Like `run_here`, for a command that runs once, where it is."""
+        command = invocation.command
         given, folder = {"command": title_of(command.words), "project": {"files": []}}, readable(os.getcwd())
         request = msgspec.convert({**options, **given}, JobRequest)
         request.check_options()
-        if request.reuse == LAST:  # a newer run of another kind, folder or host has nothing to replay
-            request = msgspec.structs.replace(request, reuse=await self._detached.store.call(partial(_last_in, folder)))
-            notify(f"reusing run {request.reuse}")
-        site, writer, job = await self._store_here(request, read_in_thread(iter(())), {FOLDER_SETTING: folder})
+        if request.reuse is not None:
+            reuse = await self.check_reuse(request.reuse, folder, command.variables)
+            request = msgspec.structs.replace(request, reuse=reuse.run)
+            invocation.on_reuse(reuse)
+        settings = {FOLDER_SETTING: folder, SERVERS_SETTING: " ".join(exported_servers(command.variables))}
+        site, writer, job = await self._store_here(request, read_in_thread(iter(())), settings)
         try:
             async with within_budget(self._mesh, job.run_id, request.budget_usd):
-                await InPlaceExecution(command, notify, site, job.run_id, writer).run()
+                await InPlaceExecution(invocation, site, job.run_id, writer).run()
         except MeshError as error:
             return job, error
         return job, None
@@ -381,15 +385,43 @@ class Jobs:
             request.title, KIND, settings | {key: value for key, value in given.items() if value}, run_id
         ), reused
 
-    async def _find(self, name: str) -> JobReader:
-        """Return a job of the mesh, or else one that ran on this machine."""
+    async def check_reuse(self, name: str, folder: str, variables: Mapping[str, str]) -> Reuse:
+        """Return what `reuse` would mean for a command in a folder, with these base URLs. Raises InvalidInput."""
+        job, settings = await self._find(name, folder), dict[str, Any]()
+        with suppress(InvalidInput):  # a job that other hosts store has exported nothing
+            settings = (await self._detached.store.call(lambda store: store.load_run(job.run_id))).settings
+        warning = await why_no_match(job, settings.get(SERVERS_SETTING, "").split(), self._site().models, variables)
+        return Reuse(job.run_id, readable(shlex.join((await job.spec()).command))[:120], warning)
+
+    async def _find(self, name: str, folder: str = "") -> JobReader:
+        """Return the job with an id, or the newest with a name or "last": in the mesh, or run on this machine."""
+        user = current_user()
         try:
-            job = await self.get(name)
+            job = await (self._last_job(user) if name == LAST else self.get(name))
         except InvalidInput:
+            job = None
+        if job is None or job.id != name:
+            records = self._mesh.state.machine.runs
+            find = partial(newest_here, name, user, folder, {one.run_id for one in records})
+            here, record = await self._detached.store.call(find), None if job is None else records.get(job.id)
+            is_anothers = record is not None and name == LAST and user not in ("", user_in(record.spec.by))
+            if here is not None and (record is None or is_anothers or record.spec.created_ms < 1000 * here.created):
+                return JobReader.in_store(self._detached.store, here.run_id)
+        if job is None and name == LAST:
+            raise InvalidInput("no job or `meshnode exec` has recorded a response yet; leave out --reuse")
+        if job is None:
             return await find_in_store(self._detached.store, name)
         if job.id != name and sweep_of(job.id):
             raise InvalidInput(f"{name!r} is a sweep; add --each, or reuse one member, such as {job.id}")
         return job.stored
+
+    async def _last_job(self, user: str) -> JobHandle:
+        """Return a user's newest job in the mesh, or else anybody's. Raises InvalidInput or NoLeader."""
+        await self._detached.get(LAST)  # which catches up with the leader
+        records = (one for one in self._mesh.state.machine.runs if one.spec.kind == KIND and one.status != "deleted")
+        jobs = [one for one in records if self._detached.may_be_last(one)]
+        own = [one for one in jobs if user_in(one.spec.by) == user]
+        return await self.get((own or jobs)[-1].run_id if jobs else LAST)
 
 
 async def find_in_store(store: LocalStore, name: str) -> JobReader:
@@ -398,14 +430,6 @@ async def find_in_store(store: LocalStore, name: str) -> JobReader:
     if run.kind != KIND:
         raise InvalidInput(f"run {run.run_id} is an {run.kind}, not a job; see `meshnode runs show {run.run_id}`")
     return JobReader.in_store(store, run.run_id)
-
-
-def _last_in(folder: str, store: Runs) -> str:
-    """Return the newest run of `exec` that has responses, preferring those of a folder."""
-    runs = [one for one in all_runs(store) if FOLDER_SETTING in one.settings]
-    if not (runs := [one for one in runs if one.settings[FOLDER_SETTING] == folder] or runs):
-        raise InvalidInput("`meshnode exec` has not run on this machine yet; leave out --reuse, or give it a run's id")
-    return next((one for one in runs if store.load_finished(one.run_id, limit=1)), runs[0]).run_id
 
 
 def _as_job(handle: RunHandle) -> JobHandle:

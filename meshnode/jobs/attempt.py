@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -13,17 +14,21 @@ from meshnode.detached.local_store import LocalStore
 from meshnode.jobs.receipt import Receipt
 from meshnode.jobs.terms import JobTerms
 
+if TYPE_CHECKING:
+    from meshnode.jobs.proxy.server import VendorProxy
+
 
 @dataclass(frozen=True)
 class UserShell:
     """The variables of a command that runs in place, and the names that its `.env` files may add.
 
-    notify: shows a line to its user.
+    notify: shows a line to its user. proxy: that of `--proxy`.
     """
 
     variables: Mapping[str, str] = field(repr=False)
     dotenv_names: frozenset[str]
     notify: Callable[[str], None]
+    proxy: VendorProxy | None = None
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -8,10 +8,12 @@ import re
 import tempfile
 import time
 from collections.abc import Callable, Sequence
-from contextlib import AsyncExitStack
-from dataclasses import replace
+from contextlib import AsyncExitStack, ExitStack
+from dataclasses import dataclass, replace
+from functools import partial
 from itertools import takewhile
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from meshnode.core.text.redaction import hide_in_text
 from meshnode.detached.copy_writer import CopyWriter
@@ -22,18 +24,28 @@ from meshnode.jobs.execution import Execution, Site
 from meshnode.jobs.local_command import LocalCommand
 from meshnode.jobs.process import GRACE_S
 from meshnode.jobs.replay.attempt_gateway import AttemptGateway, open_attempt_gateway
+from meshnode.jobs.replay.server_checks import MODEL_HOST
+from meshnode.jobs.reuse import Reuse
 from meshnode.jobs.startup._meshnode_evaluations import FILE as EVALUATIONS_VARIABLE
+from meshnode.jobs.startup._meshnode_redirect import is_direct
 from meshnode.jobs.unseen_connections import UnseenConnections
 from meshnode.jobs.workspace import FOLDER_VARIABLE, JOB_VARIABLE, SEED_VARIABLE, STARTUP
 from meshnode.models.limits.price_list import find_listed
 from meshnode.shipping.dotenv_files import defined_names, is_dotenv
 
-FOLDER_SETTING = "folder"  # of the run: where its command ran
+if TYPE_CHECKING:  # a node should not load its certificate library
+    from meshnode.jobs.proxy.server import VendorProxy
+
 WATCH_S = 0.2
 REPEAT_DELAY_S = 60.0  # between two notices that the budget delays requests
 SLOW_STOP_S = 2.0  # an interactive shell, for one, ignores SIGTERM
 MAX_TITLE_WORDS = 5
 _PLAIN_WORD = re.compile(r"-m|[\w./][\w./+-]{0,79}")
+_TRY_PROXY = "a program that is not Python needs an exported base URL, or --proxy as in:\n{}"
+_IGNORES_PROXY = (
+    "if a program ignores HTTPS_PROXY, as the fetch of Node 20 does, upgrade it, or leave out --proxy and export its "
+    "base URL, as in OPENAI_BASE_URL=https://api.openai.com/v1"
+)
 
 
 def title_of(words: Sequence[str]) -> list[str]:
@@ -45,20 +57,35 @@ def title_of(words: Sequence[str]) -> list[str]:
     return [*shown, "..."] if len(named) < len(words) else shown
 
 
-class InPlaceExecution(Execution):
-    """notify: shows a line to the user while the command runs."""
+@dataclass(frozen=True)
+class Invocation:
+    """One use of `meshnode exec`.
 
-    def __init__(
-        self, command: LocalCommand, notify: Callable[[str], None], site: Site, run_id: str, writer: CopyWriter
-    ) -> None:
+    notify: shows a message to the user. line_with_proxy: the same command line with `--proxy`, which is never stored.
+    """
+
+    command: LocalCommand
+    notify: Callable[[str], None]
+    on_reuse: Callable[[Reuse], None]
+    has_budget: bool
+    proxy: VendorProxy | None
+    line_with_proxy: str
+
+
+class InPlaceExecution(Execution):
+    """Runs the command, and tells its user what delays its requests or escapes its budget."""
+
+    def __init__(self, invocation: Invocation, site: Site, run_id: str, writer: CopyWriter) -> None:
         super().__init__(site, run_id, writer, LiveProgress())
-        self._command = command
-        self._notify = notify
+        self._command, self._notify, self._proxy = invocation.command, invocation.notify, invocation.proxy
+        self._should_warn = invocation.has_budget  # of unseen requests, which it does only once
+        self._remedy = _IGNORES_PROXY if self._proxy else _TRY_PROXY.format(invocation.line_with_proxy)
 
     async def _work(self) -> None:
         dotenv_names = await asyncio.to_thread(_dotenv_names, self._command.words)
-        shell = UserShell(self._command.variables, dotenv_names, self._notify)
+        shell = UserShell(self._command.variables, dotenv_names, self._notify, self._proxy)
         async with AsyncExitStack() as stack:
+            closing = stack.enter_context(ExitStack())  # outlasts the gateway
             try:
                 private = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="meshnode-exec-")))
                 self._evaluations.create(private / "evaluations.jsonl")
@@ -69,20 +96,50 @@ class InPlaceExecution(Execution):
                 open_attempt_gateway(self._site.models, self._site.mesh, attempt)
             )
             variables = self._variables(gateway) | {EVALUATIONS_VARIABLE: str(private / "evaluations.jsonl")}
-            unseen = UnseenConnections(int(gateway.server.address.rpartition(":")[2]))
+            ports = [int(gateway.server.address.rpartition(":")[2])]
+            if self._proxy is not None:
+                variables |= await stack.enter_async_context(self._proxy.serve(ports[0], private, shell.variables))
+                ports.append(self._proxy.port)
+            unseen = UnseenConnections(ports, attempt.direct)
             stack.callback(asyncio.create_task(self._watch(gateway, unseen)).cancel)
             stack.callback(asyncio.create_task(self._explain_slow_stop(gateway)).cancel)
             stack.callback(lambda: setattr(self._state, "warning", unseen.describe()))
             # Load the price list while the command starts, or else its first requests would wait for that.
             stack.callback(asyncio.create_task(asyncio.to_thread(find_listed, "gpt-4o")).cancel)
-            ending = await self._run_watched(attempt, gateway, lambda: self._command.run(variables))
-            gateway.stop_spending()
-            if gateway.has_requests:
-                self._notify("recording the responses that are still on their way; Ctrl-C gives them up")
+            run = partial(self._command.run, variables, gateway.withdraw_waiting)
+            try:
+                ending = await self._run_watched(attempt, gateway, run)
+            finally:
+                if gateway.has_requests:
+                    closing.enter_context(self._command.until_interrupted(gateway.give_up))
+                    self._notify("recording the responses that are still on their way; Ctrl-C gives them up")
+        await self._warn_of_bypass(unseen)
+        is_seen = gateway.has_sent or gateway.report.replayed or gateway.counts.failed
+        is_all_python = gateway.notes.has_reports and not unseen.has_other_programs  # which cannot go unseen
+        is_explained = self._command.is_interrupted or ending.code in (126, 127)
+        if not (is_seen or is_all_python or is_explained or (self._proxy and self._proxy.was_refused)):
+            self._warn_once(f"no model request was seen, so any that the command sent had no budget; {self._remedy}")
         await self._conclude(ending, gateway)
 
     async def _warn_of_unseen_requests(self) -> None:
-        """Leave that to the command's summary, which has advice for this case."""
+        """Leave that to `_work`, which knows the programs that have run."""
+
+    async def _warn_of_bypass(self, unseen: UnseenConnections) -> None:
+        if not self._should_warn:
+            return
+        if connection := await unseen.to_vendor():
+            self._warn_once(f"{connection}, where its requests have no budget and are not recorded; {self._remedy}")
+        for host in self._proxy.tunneled if self._proxy else ():
+            if MODEL_HOST.search(host) and not is_direct(f"https://{host}/", self._spec.direct):
+                self._warn_once(
+                    f"--proxy does not open {host}, so requests to it from a program that is not Python have no "
+                    "budget; export its URL as OPENAI_BASE_URL if the program reads that"
+                )
+
+    def _warn_once(self, warning: str) -> None:
+        if self._should_warn:
+            self._should_warn = False
+            self._notify(f"warning: {warning}")
 
     def _variables(self, gateway: AttemptGateway) -> dict[str, str]:
         own, seed = self._command.variables, str(self._spec.seed)
@@ -108,6 +165,7 @@ class InPlaceExecution(Execution):
         while True:
             await asyncio.sleep(min(5.0, max(WATCH_S, 100 * took_s)))
             took_s = await asyncio.to_thread(_cpu_time_of, unseen.sample)
+            await self._warn_of_bypass(unseen)
             if (waiting := gateway.waiting) and not reason:
                 self._notify(waiting)
             reason = waiting

@@ -14,8 +14,8 @@ import subprocess
 import sys
 import termios
 import time
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager, suppress
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 
 import psutil
 
@@ -25,34 +25,41 @@ from meshnode.jobs.startup._meshnode_redirect import GATEWAY_VARIABLE
 POLL_S = 0.05
 _FROM_TERMINAL = (signal.SIGINT, signal.SIGQUIT)  # which a terminal sends to its whole foreground group
 _FORWARDED = (*_FROM_TERMINAL, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
+_INTERRUPTING = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 _PR_SET_PDEATHSIG = 1  # prctl(2)
 
 
 class LocalCommand:
     """Create it before a node starts, because a node changes this process's limits.
 
-    ending: how it ended by itself. signal: the one that killed it, if any.
+    ending: how it ended by itself. signal: the one that killed it, or that ended the wait after it.
+    is_interrupted: this process has received a signal that asks it to end.
     """
 
     def __init__(self, words: Sequence[str]) -> None:
         self.words = list(words)
         self.variables = dict(os.environ)
-        self.has_started = False
+        self.has_started = self.is_interrupted = False
         self.ending: Ending | None = None
         self.signal: int | None = None
         self._open_files = resource.getrlimit(resource.RLIMIT_NOFILE)
         self._signals = [number for number in _FORWARDED if signal.getsignal(number) is not signal.SIG_IGN]
         self._prctl = ctypes.CDLL(None).prctl if sys.platform == "linux" else None
 
-    async def run(self, variables: Mapping[str, str]) -> Ending:
+    async def run(self, variables: Mapping[str, str], on_interrupt: Callable[[], None]) -> Ending:
         """Run the command to its end, in the main thread. Cancelling this ends it and its descendants first."""
+
+        def forward(number: int) -> None:
+            if number in _INTERRUPTING:
+                self.is_interrupted = True
+                on_interrupt()
+            _forward(started, number, terminal)
+
         self.has_started = True
         with ExitStack() as stack:
             terminal = stack.enter_context(_controlling_terminal())
-            loop, modes, started = asyncio.get_running_loop(), _modes_of(terminal), list[subprocess.Popen[bytes]]()
-            for number in self._signals:
-                loop.add_signal_handler(number, _forward, started, number, terminal)
-                stack.callback(loop.remove_signal_handler, number)
+            modes, started = _modes_of(terminal), list[subprocess.Popen[bytes]]()
+            stack.enter_context(_handling(self._signals, forward))
             try:
                 # A terminal's job control needs one group for both. Elsewhere a signal to the group would arrive twice.
                 process = subprocess.Popen(  # noqa: ASYNC220 - the event loop's own launcher closes descriptors
@@ -77,10 +84,29 @@ class LocalCommand:
         self.ending = Ending(code, f"the command exited with {code}" if code else "")
         return self.ending
 
+    def until_interrupted(self, give_up: Callable[[], None]) -> AbstractContextManager[None]:
+        """Return a context for a wait after the command's end, in which a signal such as Ctrl-C calls `give_up`."""
+
+        def interrupt(number: int) -> None:
+            self.signal, self.is_interrupted = number, True
+            give_up()
+
+        return _handling([number for number in self._signals if number in _INTERRUPTING], interrupt)
+
     def _prepare_child(self) -> None:
         resource.setrlimit(resource.RLIMIT_NOFILE, self._open_files)
         if self._prctl is not None:  # without this process, none of its model requests would work
             self._prctl(_PR_SET_PDEATHSIG, int(signal.SIGTERM))
+
+
+@contextmanager
+def _handling(numbers: Sequence[int], handle: Callable[[int], None]) -> Iterator[None]:
+    loop = asyncio.get_running_loop()
+    with ExitStack() as stack:
+        for number in numbers:
+            loop.add_signal_handler(number, handle, number)
+            stack.callback(loop.remove_signal_handler, number)
+        yield
 
 
 def _not_started(program: str, error: OSError) -> Ending:

@@ -4,6 +4,7 @@ import http.server
 import json
 import os
 import pty
+import re
 import select
 import shlex
 import signal
@@ -41,6 +42,7 @@ class Vendor(http.server.BaseHTTPRequestHandler):
     def do_POST(self):
         request = json.loads(self.rfile.read(int(self.headers["content-length"])))
         self.server.keys.append(self.headers["authorization"])
+        self.server.urls.append(self.headers["host"] + self.path)
         if "slowly" in str(request):
             self.server.may_respond.wait()
         if "reject" in str(request):
@@ -97,7 +99,7 @@ class User:
 @pytest.fixture
 def user(tmp_path):
     with http.server.ThreadingHTTPServer(("127.0.0.1", 0), Vendor) as vendor:
-        vendor.keys, vendor.may_respond = [], threading.Event()
+        vendor.keys, vendor.urls, vendor.may_respond = [], [], threading.Event()
         threading.Thread(target=vendor.serve_forever, daemon=True).start()
         yield User(tmp_path, vendor)
         vendor.shutdown()
@@ -339,3 +341,98 @@ def test_a_command_that_cannot_start_fails_as_in_a_shell(user):
     done = user.run("meshnode exec -- ./script.py")
     assert (done.returncode, "as in `python SCRIPT`" in done.stderr) == (126, True)
     assert user.run("meshnode exec -- no-such-program").returncode == 127
+
+
+def start_with_short_finish(user, arguments):
+    """Start meshnode with no time at all for a job's requests in flight."""
+    code = "from meshnode.jobs.replay import attempt_gateway as g; g.FINISH_S = 0;"
+    return user.start(f"python -c '{code} import meshnode.__main__ as m; m.main()' {arguments}")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("gives_up", [False, True])
+def test_responses_in_flight_are_recorded_until_a_second_ctrl_c(user, gives_up):
+    user.script("ask('one'), ask('slowly')")
+    process = start_with_short_finish(user, "exec -- python script.py")
+    wait_until(lambda: len(user.vendor.keys) == 2, "the slow request", within_s=60)
+    process.send_signal(signal.SIGINT)
+    assert any("Ctrl-C gives them up" in line for line in process.stderr)
+    process.send_signal(signal.SIGINT) if gives_up else user.vendor.may_respond.set()
+    lines = process.stderr.read().splitlines()
+    user.vendor.may_respond.set()
+    process.communicate(timeout=60)
+    assert process.returncode == -signal.SIGINT
+    assert ("1 of 1 replayed" if gives_up else "2 of 2 replayed") in user.run(lines[-1]).stderr
+
+
+@pytest.mark.slow
+def test_ctrl_c_withdraws_the_requests_that_wait_for_the_budget(user):
+    user.script("""
+import concurrent.futures as f
+pool = f.ThreadPoolExecutor(8)
+futures = [pool.submit(ask, "slowly") for _ in range(8)]
+try:
+    f.wait(futures)
+finally:
+    f.wait(futures, return_when=f.FIRST_EXCEPTION)
+    print("rejected", flush=True)
+""")
+    process = user.start("meshnode exec --budget-usd 0.0035 -- python script.py")
+    assert process.stderr.readline().startswith("meshnode: waiting for the budget of run")
+    process.send_signal(signal.SIGINT)
+    assert process.stdout.readline() == "rejected\n"
+    user.vendor.may_respond.set()
+    errors = process.communicate(timeout=60)[1]
+    assert ("is used up" in errors, "failed" in errors, "--reuse" in errors) == (False, False, True)
+
+
+@pytest.mark.slow
+def test_requests_that_a_signal_abandons_are_not_reported_as_failed(user):
+    user.script("import concurrent.futures as f; list(f.ThreadPoolExecutor(8).map(ask, ['slowly'] * 8))")
+    process = user.start("meshnode exec --budget-usd 0.0035 -- python script.py")
+    assert process.stderr.readline().startswith("meshnode: waiting for the budget of run")
+    process.terminate()
+    assert "on their way" in process.stderr.readline()
+    user.vendor.may_respond.set()
+    errors = process.communicate(timeout=60)[1]
+    assert ("failed" in errors, "--reuse" in errors, process.returncode) == (False, True, -signal.SIGTERM)
+
+
+@pytest.mark.slow
+def test_last_is_one_run_for_exec_and_submit_and_a_base_url_matches_the_meshs_model(user):
+    def reuse(command, variables):
+        """Return the output of a command that reuses the newest run, and the number of requests that it paid for."""
+        newest = re.search(r"'last' is run (\S+)", user.run("meshnode runs show").stderr)[1]
+        before = len(user.vendor.urls)
+        done = user.run(f"meshnode {command.replace('RUN', '--reuse last')} script.py", variables)
+        assert (done.returncode, f"reusing run {newest} (" in done.stderr) == (0, True), done.stderr
+        return done.stderr, len(user.vendor.urls) - before
+
+    user.script("ask('of an older job')")
+    with ExitStack() as cleanup:
+        cleanup.callback(user.run, "meshnode down", {})
+        assert user.run(f"meshnode up --port {free_base()} --accept-apps --provider openai").returncode == 0
+        assert user.run("meshnode submit --out ../out script.py").returncode == 0
+        errors, count = reuse("exec RUN -- python", user.exported)
+        assert ("paid for again" in errors, count) == (False, 0)
+        user.script("ask('one'), ask('two')")
+        user.run("meshnode exec -- python script.py")
+        for command in ("submit RUN --out ../out", "submit RUN --here --out ../out"):
+            errors, count = reuse(command, user.exported)
+            assert ("paid for again" in errors, count) == (False, 0)
+        other = user.exported | {"OPENAI_BASE_URL": f"{user.base}/other"}
+        errors, count = reuse("exec RUN -- python", other)
+        assert (f"but will now come from {user.base}/other" in errors, count) == (True, 2)
+        user.run("meshnode exec -- python script.py", other)
+        errors, count = reuse("submit RUN --out ../out", {})
+        assert (errors.index(f"came from {user.base}/other") < errors.index("submitted job"), count) == (True, 2)
+
+
+@pytest.mark.slow
+def test_submit_warns_of_standard_input_and_leaves_it_unread(user):
+    user.script("")
+    submit = "meshnode submit --here --out ../out script.py"
+    for line in (f"echo text | ({submit}; cat)", f"echo text > ../text; ({submit}; cat) < ../text"):
+        done = user.run(f"sh -c '{line}'")
+        assert ("`meshnode exec`" in done.stderr, done.stdout.endswith("text\n")) == (True, True)
+    assert "standard input" not in user.run(submit).stderr

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import os
 import re
+import select
 import shlex
+import stat
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import replace
@@ -20,7 +22,8 @@ from meshnode.cli.common.output import print_status
 from meshnode.cli.connection.flags import mesh_options, no_mesh_option
 from meshnode.cli.connection.http_client import UPLOAD_S, get, post_lines
 from meshnode.cli.connection.mesh_connection import MeshConnection
-from meshnode.cli.jobs.output import follow_log, print_local_log, wait_for_job
+from meshnode.cli.jobs.output import OutdatedCopy, follow_log, print_local_log, wait_for_job
+from meshnode.cli.jobs.reuse import with_checked_reuse
 from meshnode.cli.jobs.sweeps import print_sweep, wait_for_sweep
 from meshnode.cli.runs.detached import notify_option, print_run_status
 from meshnode.cli.runs.lookup import NotOneRun, resolve
@@ -64,7 +67,7 @@ if TYPE_CHECKING:
 @click.option(
     "--score", metavar="FILE:FIELD", help="Take the score from this field of a JSON file that the job writes."
 )
-@click.option("--reuse", metavar="RUN", help="Replay the responses of this earlier job or sweep for free.")
+@click.option("--reuse", metavar="RUN", help="Replay the responses of this job, sweep or `exec` for free.")
 @click.option("--exact-replay", is_flag=True, help="Replay only if a request's times, random ids and paths match too.")
 @click.option("--economy", is_flag=True, help="Pay less and wait longer: use flex tiers and prompt caches.")
 @click.option("--economy-for", metavar="DURATION", help="Like --economy, but stop waiting after this long. [8h]")
@@ -123,7 +126,14 @@ def submit(
     known = local_secrets(node, dry_run=True)
     packed = _with_trailing_budget(_package(command, folder, options, known, secrets, env_files, out))
     _report(packed, shows_log=here or (out is not None and not given["each"]))
+    if packed.request.reuse is not None and not here:
+        packed = with_checked_reuse(packed, node)
     _report_budget(packed, None if here else node)
+    if _has_piped_input():
+        print_status(
+            "warning: the job does not get this standard input; pass lines with --input, or ship a file, "
+            "or run the command here with `meshnode exec`, which passes it on"
+        )
     if here:
         from meshnode.cli.jobs.here import run_here
 
@@ -174,7 +184,9 @@ def logs(run: str | None, follow: bool, node: MeshConnection) -> None:
         follow_log(target.run, node, follow=follow)
     except MeshError as error:
         try:
-            print_local_log(run)  # a job that ran with --here
+            print_local_log(run, node)  # a job that ran with --here
+        except OutdatedCopy:
+            raise
         except MeshError:
             raise error from None
 
@@ -262,6 +274,20 @@ def _report(packed: Package, *, shows_log: bool) -> None:
     }
     if misplaced := sorted(own & {word.partition("=")[0] for word in packed.request.command}):
         print_status(f"warning: {misplaced[0]} comes after the script, so the script receives it; options go before it")
+
+
+def _has_piped_input() -> bool:
+    """Return whether standard input has data, or is a pipe that may still get some. A calling loop may need it all."""
+    with suppress(OSError):
+        status, poll = os.fstat(0), select.poll()
+        if stat.S_ISREG(status.st_mode):
+            return status.st_size > os.lseek(0, 0, os.SEEK_CUR)
+        poll.register(0, select.POLLIN)
+        events = dict(poll.poll(0)).get(0, 0)
+        if stat.S_ISFIFO(status.st_mode):
+            return events != select.POLLHUP
+        return stat.S_ISSOCK(status.st_mode) and events == select.POLLIN
+    return False
 
 
 def _report_budget(packed: Package, node: MeshConnection | None) -> None:

@@ -6,8 +6,9 @@ import gc
 import os
 import shlex
 import signal
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -16,6 +17,7 @@ from meshnode.cli.common.options import budget_option, price_option
 from meshnode.cli.common.output import print_status
 from meshnode.cli.connection.flags import mesh_options, no_mesh_option
 from meshnode.cli.connection.mesh_connection import MeshConnection
+from meshnode.cli.jobs.reuse import print_reuse
 from meshnode.core.text.money import dollars, explain_unconfirmed, plus_unconfirmed
 from meshnode.errors import AppError, BudgetUsedUp, JoinError, MeshError, NoLeader, Unreachable
 
@@ -25,17 +27,25 @@ if TYPE_CHECKING:
     from meshnode.node import Node
 
 _REPEATED_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGPIPE)  # the others may dump core
-_UNSEEN = (
-    "no model request was seen, so any that the command sent had no budget and was not recorded; a program that is "
-    "not Python is seen only if it takes its server from an exported variable, so export the URL that it uses, "
-    "as in OPENAI_BASE_URL=https://api.openai.com/v1"
-)
+_TYPED = "meshnode.exec.typed"
 
 
-@click.command("exec", context_settings={"allow_interspersed_args": False})
+class _RepeatableCommand(click.Command):
+    """Remembers its arguments as they were typed, for `_command_line`."""
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        """Parse as usual."""
+        values, _, given = self.make_parser(ctx).parse_args(list(args))
+        ctx.meta[_TYPED] = {one.name: values[str(one.name)] for one in given}
+        return super().parse_args(ctx, args)
+
+
+@click.command("exec", cls=_RepeatableCommand, context_settings={"allow_interspersed_args": False})
 @click.argument("words", nargs=-1, required=True, type=click.UNPROCESSED, metavar="-- COMMAND [ARGS]...")
 @budget_option(description="Stop the command before its new model requests cost more than this.")
-@click.option("--reuse", metavar="RUN", help="Replay this run's responses for free; `last` is this folder's latest.")
+@click.option(
+    "--reuse", metavar="RUN", help="Replay this run's responses for free; `last` is your newest job or `exec`."
+)
 @click.option("--name", metavar="NAME", help="A name for the run, to use instead of its id.")
 @price_option
 @click.option(
@@ -43,9 +53,10 @@ _UNSEEN = (
 )
 @click.option("--exact-replay", is_flag=True, help="Replay only if a request's times and random ids match too.")
 @click.option("--economy", is_flag=True, help="Pay less and wait longer: use flex tiers and prompt caches.")
+@click.option("--proxy", is_flag=True, help="Also see programs that are not Python, through a local HTTPS proxy.")
 @no_mesh_option()
 @mesh_options
-def exec_command(words: tuple[str, ...], node: MeshConnection, **options: Any) -> None:
+def exec_command(words: tuple[str, ...], proxy: bool, node: MeshConnection, **options: Any) -> None:
     """Run any command here, with a budget and replay.
 
     It keeps its folder, variables, keys, terminal and exit code. Its model responses are recorded, and --reuse gets
@@ -56,13 +67,20 @@ def exec_command(words: tuple[str, ...], node: MeshConnection, **options: Any) -
         from consensus.machines.ledger import NANO
         from meshnode.cli.connection.temporary_node import run_on_temporary_node
         from meshnode.evaluation.spending import spent_on
+        from meshnode.jobs.in_place import Invocation
         from meshnode.jobs.local_command import LocalCommand
         from meshnode.models.limits.budget_refusals import take_refusals
 
-    command = LocalCommand(words)
+        if proxy:
+            from meshnode.jobs.proxy.server import VendorProxy
+
+    command, budget_usd = LocalCommand(words), options["budget_usd"]
+    vendor_proxy = VendorProxy(options["direct"], _say) if proxy else None
+    on_reuse = partial(print_reuse, say=_say)
+    invocation = Invocation(command, _say, on_reuse, budget_usd is not None, vendor_proxy, _command_line(proxy=True))
 
     async def execute(temporary: Node) -> tuple[JobResult, Spent | None, MeshError | None, float]:
-        job, error = await temporary.jobs.run_in_place(command, options, _say)
+        job, error = await temporary.jobs.run_in_place(invocation, options)
         if error is not None and not command.has_started:
             raise error
         is_own_budget = isinstance(error, BudgetUsedUp) and error.run_id == job.run_id
@@ -77,14 +95,16 @@ def exec_command(words: tuple[str, ...], node: MeshConnection, **options: Any) -
         if command.has_started or not config.seeds:
             raise
         raise MeshError(f"{problem}; to run the command without the mesh and its limits, add --no-mesh") from None
-    _report(result, spent, options["budget_usd"])
+    _report(result, spent, budget_usd)
     if command.ending is None:
         if spent and spent.unconfirmed_usd:
             _say(explain_unconfirmed(spent.unconfirmed_usd))
         _say(f"error: the command was stopped: {error}")
-        _print_continuation(result, needed_usd, words, options, node)
     elif error and (not isinstance(error, AppError) or result.totals.failed or command.ending.code in (126, 127)):
         _say(f"error: {error}")  # any other is only the command's own exit code
+    has_responses = result.replay.recorded or result.replay.requested
+    if command.ending is None or (command.is_interrupted and (command.ending.code or command.signal) and has_responses):
+        _print_continuation(result, budget_usd, needed_usd)
     if command.signal in _REPEATED_SIGNALS:  # so that a calling shell reacts as it would without meshnode
         signal.signal(command.signal, signal.SIG_DFL)
         os.kill(os.getpid(), command.signal)
@@ -102,8 +122,9 @@ def _quick_imports() -> Iterator[None]:
         gc.enable()
 
 
-def _say(line: str) -> None:
-    print_status(f"meshnode: {line}")
+def _say(message: str) -> None:
+    for line in f"meshnode: {message}".split("\n"):
+        print_status(line)
 
 
 def _report(result: JobResult, spent: Spent | None, budget_usd: float | None) -> None:
@@ -112,12 +133,6 @@ def _report(result: JobResult, spent: Spent | None, budget_usd: float | None) ->
         _say(f"warning: {line}")
     for line in replay.difference.split("\n")[1:]:
         _say(line)
-    if (
-        budget_usd is not None
-        and result.exit_code is not None
-        and not (replay.requested + replay.replayed + totals.failed)
-    ):
-        _say(f"warning: {_UNSEEN}")
     if totals.failed and totals.succeeded:
         sent = totals.failed + totals.succeeded
         _say(f"warning: {totals.failed:,} of {sent:,} model requests failed; the first: {totals.first_error}")
@@ -129,19 +144,23 @@ def _report(result: JobResult, spent: Spent | None, budget_usd: float | None) ->
     _say(f"run {result.run}: {new}{replayed}{masked}; spent {cost} {limit}")
 
 
-def _print_continuation(
-    result: JobResult, needed_usd: float, words: Sequence[str], options: dict[str, Any], node: MeshConnection
-) -> None:
-    """Print the command that continues a run. Its --reuse keeps the prices. needed_usd: for its next request."""
-    budget, how = options["budget_usd"], "with the same budget for new requests"
+def _print_continuation(result: JobResult, budget: float | None, needed_usd: float) -> None:
+    """Print the command that continues a run. needed_usd: for its next request."""
+    changes, how = {"reuse": result.run}, "" if budget is None else " with the same budget for new requests"
     if budget is not None and needed_usd > budget:
-        budget, how = float(f"{2 * needed_usd:.1g}"), "with a larger budget, because the next request needs it"
+        changes["budget_usd"] = f"{float(f'{2 * needed_usd:.1g}'):.9f}".rstrip("0").rstrip(".")
+        how = " with a larger budget, because the next request needs it"
     elif result.needs_option:
-        how = "once you add the option that the error names"
-    flags = [] if budget is None else ["--budget-usd", f"{budget:.9f}".rstrip("0").rstrip(".")]
-    flags += [word for server in options["direct"] for word in ("--direct", server)]
-    flags += ["--name", options["name"]] if options["name"] else []
-    switches = {"--exact-replay": options["exact_replay"], "--economy": options["economy"], "--no-mesh": node.no_mesh}
-    flags += ["--reuse", result.run, *(flag for flag, is_set in switches.items() if is_set), *node.flags()]
-    _say(f"this replays its responses for free, and continues{'' if budget is None else f' {how}'}:")
-    print_status(shlex.join(["meshnode", "exec", *flags, "--", *words]))
+        how = " once you add the option that the error names"
+    _say(f"this replays its responses for free, and continues{how}:\n{_command_line(**changes)}")
+
+
+def _command_line(**changes: str | bool) -> str:
+    """Return the present command line, with other values for some options, which are given by parameter name."""
+    context, flags = click.get_current_context(), list[str]()
+    values = context.meta[_TYPED] | changes
+    for option in context.command.params:
+        if isinstance(option, click.Option) and option.name in values:
+            for value in values[option.name] if option.multiple else [values[option.name]]:
+                flags += option.opts[:1] if option.is_flag else [option.opts[0], value]
+    return shlex.join(["meshnode", "exec", *flags, "--", *values["words"]])

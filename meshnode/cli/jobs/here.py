@@ -14,10 +14,12 @@ from pathlib import Path
 import click
 import msgspec
 
+from channels.text import readable
 from meshnode.cli.common.output import print_status, result_stream
 from meshnode.cli.connection.mesh_connection import MeshConnection
 from meshnode.cli.connection.temporary_node import run_on_temporary_node
 from meshnode.cli.jobs.output import finish_job, write_output
+from meshnode.cli.jobs.reuse import print_reuse
 from meshnode.core.config.vendors import VENDORS
 from meshnode.errors import MeshError
 from meshnode.evaluation.spending import spent_on
@@ -44,8 +46,17 @@ def run_here(packed: Package, node: MeshConnection, out: Path | None, *, as_json
     stream, stop = sys.stderr if as_json else result_stream(), asyncio.Event()
 
     async def execute(temporary: Node) -> tuple[dict[str, object], dict[str, Path], MeshError | None]:
+        request = packed.request
+        if request.reuse is not None:
+            reuse = await temporary.jobs.check_reuse(
+                request.reuse, readable(os.getcwd()), request.env | request.secrets
+            )
+            print_reuse(reuse)
+            request = msgspec.structs.replace(request, reuse=reuse.run)
         with _stop_on_ctrl_c(stop):
-            job, error = await temporary.jobs.run_here(packed, lambda text: write_output(text, stream), stop)
+            job, error = await temporary.jobs.run_here(
+                replace(packed, request=request), lambda text: write_output(text, stream), stop
+            )
             folder, spent = out or Path("results", job.run_id), await spent_on(temporary.mesh, job.run_id)
             result = msgspec.to_builtins(await job.result()) | {"spent_usd": spent and spent.usd}
             result["unconfirmed_usd"] = spent and spent.unconfirmed_usd

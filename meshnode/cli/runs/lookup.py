@@ -77,16 +77,17 @@ def load_run(run: str, url: str | None, node: MeshConnection | None) -> StoredRu
 
 
 def name_owner(given: str, run_id: str, by: str | None) -> None:
-    """Report, once per command, that a name or "last" means a run that was started by someone else or elsewhere."""
-    if not by or given == run_id:
+    """Report, once per command, the run that "last" means, and a name's if someone else or another host started it."""
+    if given == run_id or not (by or given == "last"):
         return
     from meshnode.evaluation.run_writer import user_at_host
 
     context = click.get_current_context(silent=True)
     named = set() if context is None else context.meta.setdefault("meshnode.named_owners", set())
-    if by != user_at_host() and run_id not in named:
+    owner = f" of {by}" if by and by != user_at_host() else ""
+    if (owner or given == "last") and run_id not in named:
         named.add(run_id)
-        print_status(f"{given!r} is run {run_id} of {by}")
+        print_status(f"{given!r} is run {run_id}{owner}")
 
 
 def _load(run: str, url: str | None, node: MeshConnection | None) -> StoredRun:

@@ -28,6 +28,7 @@ from meshnode.jobs.replay.matcher import Matcher
 from meshnode.jobs.replay.named_servers import NamedCall
 from meshnode.jobs.replay.request_keys import RequestKey
 from meshnode.jobs.replay.rows import RowCodec
+from meshnode.jobs.replay.same_servers import SameServers, own_base
 from meshnode.jobs.replay.sender import Sender
 from meshnode.jobs.replay.server_checks import budget_refusal
 from meshnode.jobs.replay.vendor_routes import JobVariables
@@ -41,7 +42,7 @@ from meshnode.models.service import Models
 log = structlog.get_logger("meshnode.jobs")
 
 CALLER_HEADER = b"x-meshnode-caller"
-FINISH_S = 30.0  # how long requests in flight may take after the script has ended
+FINISH_S = 30.0  # how long requests in flight may take after a job's script has ended
 CLAIM_S = 1.0  # how long a recorded response is left to its own caller
 DIVERGED_AFTER = 50  # new responses in a row while recorded ones are left
 MAX_BROKEN_STREAMS = 2  # restarts for one request, after which the script gets the error
@@ -67,7 +68,7 @@ class AttemptGateway:
     """Records and replays the model responses of one attempt.
 
     environment: the base URLs and API keys that direct model clients here. They replace secrets of the same name.
-    delay: why a budget delays its requests, if it does.
+    delay: why a budget delays its requests, if it does. has_sent: it has had a request that it could not replay.
     mark: if set, its requests report their waits like those of the task with this mark.
     """
 
@@ -90,6 +91,7 @@ class AttemptGateway:
         self._explaining: asyncio.Task[None] | None = None
         self._watching: asyncio.Task[None] | None = None
         self.delay: str | None = None
+        self.has_sent = False
         self._interruption = Interruption()
         self.interrupt = self._interruption.report
         variables = JobVariables(attempt.secrets, attempt.env, attempt.dotenv_names, attempt.direct, attempt.shell)
@@ -101,7 +103,9 @@ class AttemptGateway:
         self.environment |= economy.environment
         self.report = ReplayReport(recorded=len(journal))
         self.counts, self.hide = RequestCounts(), self._codec.hide
-        self._matcher = Matcher(attempt, journal, self._codec, self.report, self._upstreams_of, claim_s=CLAIM_S)
+        own = variables.provider_variables
+        same = SameServers(models, lambda model: own_base(model, own) if self._sender.is_own(model) else None)
+        self._matcher = Matcher(attempt, journal, self._codec, self.report, self._upstreams_of, same, claim_s=CLAIM_S)
 
     @property
     def waiting(self) -> str | None:
@@ -131,15 +135,27 @@ class AttemptGateway:
             if flight.is_held.is_set():
                 task.cancel()
 
+    def withdraw_waiting(self) -> None:
+        """Reject the requests that still wait for a limit, because the user has interrupted the command."""
+        for flight, task in self._flights.items():
+            flight.is_abandoned = True
+            if flight.is_held.is_set() and task.cancel():
+                flight.finish(InvalidInput("the command was interrupted, so this request was not sent"))
+
+    def give_up(self) -> None:
+        """Stop waiting for the responses that are on their way."""
+        for task in self._flights.values():
+            task.cancel()
+
     async def aclose(self) -> None:
-        """Close the listener, and record the responses that are still on their way."""
+        """Close the listener, and record the responses that are still on their way. A user decides for how long."""
         self.stop_spending()
         try:
             await self.server.close()
             with suppress(StorageError):
                 self._writer.check()  # a fenced attempt has nowhere to record them
                 if self._flights:
-                    await asyncio.wait(self._flights.values(), timeout=FINISH_S)
+                    await asyncio.wait(self._flights.values(), timeout=None if self._shell else FINISH_S)
         finally:
             tasks = [*self._flights.values(), *filter(None, [self._watching])]
             for task in tasks:
@@ -189,7 +205,7 @@ class AttemptGateway:
         try:
             return await flight.response()
         except asyncio.CancelledError:
-            if self._interruption.error is not None:
+            if self._interruption.error is not None or flight.is_abandoned:
                 raise  # the client did not give up; it is being stopped
             is_delayed = self.delay or flight.failure or self._writer.is_stalled or self._sender.waits(call.model)
             reason = self.waiting or (self.delay and f"the client gave up while {self.delay}")
@@ -215,7 +231,7 @@ class AttemptGateway:
         return next(same, None) or next((one for one in flights if not one.clients), None)
 
     def _start(self, call: Call, key: RequestKey) -> Flight:
-        flight = Flight()
+        flight, self.has_sent = Flight(), True
         self._has_background |= b'"background"' in call.body
         self._joinable.setdefault(key.raw, {})[flight] = key
         self._flights[flight] = asyncio.create_task(self._fly(call, key, flight))

@@ -31,6 +31,7 @@ class Flight:
         self.headers: Mapping[bytes, bytes] = {}
         self.failure: MeshError | None = None
         self.is_key_rejected = False  # that failure lasts until the mesh gets another key
+        self.is_abandoned = False  # the user has interrupted the command meanwhile
         self.is_held = asyncio.Event()  # see `billable.is_held`
         self._outcome: Answer | MeshError | None = None
         self._stream: Broadcast | None = None

@@ -10,6 +10,7 @@ from typing import Any, TypeAlias
 from urllib.parse import quote, urlsplit
 
 import msgspec
+from msgspec.structs import replace
 from starlette.types import Receive, Scope, Send
 
 from meshnode.core.text.redaction import register_secret
@@ -36,6 +37,7 @@ from meshnode.jobs.startup._meshnode_redirect import (
     TARGET_HEADER,
     UNREACHABLE_HEADER,
     is_catalog,
+    is_direct,
 )
 from meshnode.models.gateway_address import GatewayAddress
 from meshnode.models.http_client.client_settings import ClientSettings
@@ -81,6 +83,10 @@ class _JobApp(ModelGateway):
         self._model_catalog = models.catalog
         self._on_unroutable = listener.on_unroutable
         self._checks = listener.checks
+        self._direct, self._proxy = (
+            listener.variables.direct,
+            listener.variables.shell and listener.variables.shell.proxy,
+        )
 
     def _parse(self, form: Form, body: bytes, headers: Mapping[bytes, bytes], holder: KeyHolder) -> Call:
         route = _client.get().route
@@ -123,6 +129,10 @@ class _JobApp(ModelGateway):
             holds = await (checks.may_send(target.url, target.model) if check is None else check(target.url))
             await writer.send_json(200 if holds else 403, b"{}")
             return
+        if self._proxy and urlsplit(target.client.proxy or "").netloc.endswith(f"127.0.0.1:{self._proxy.port}"):
+            # The request would return to this gateway, and be counted twice.
+            client = replace(target.client, proxy=ClientSettings.of_environment(target.url).proxy)
+            target = replace(target, client=client)
         await self._receive(partial(self._redirected, target), scope, receive, writer)
 
     async def _receive(self, handle: _Handler, scope: Scope, receive: Receive, writer: ResponseWriter) -> None:
@@ -144,10 +154,13 @@ class _JobApp(ModelGateway):
         target = Target(url, await is_vacant(url), ClientSettings.of_environment(url))
 
         async def handle(body: bytes, scope: Scope, writer: ResponseWriter) -> None:
-            is_post = scope["method"] == "POST"
-            if is_post and recognize(url, urlsplit(url).path, body) is not None:
+            may_cost = scope["method"] == "POST" and not is_direct(url, self._direct)
+            if b"sec-websocket-key" in _client.get().headers:  # on this status, a client that can use HTTP does so
+                advice = f"use HTTP, or exempt the server with --direct {urlsplit(url).netloc}"
+                await writer.send_json(426, error_body(InvalidInput(f"a WebSocket has no budget; {advice}"), "openai"))
+            elif may_cost and recognize(url, urlsplit(url).path, body) is not None:
                 await self._redirected(target, body, scope, writer)
-            elif not is_post or await self._checks.may_send(url, ""):
+            elif not may_cost or await self._checks.may_send(url, ""):
                 headers = self._redirects.forwarded_headers(target, _client.get().text_headers)
                 async with passed_through(scope["method"], url, target.client, headers, body) as response:
                     await writer.pass_on(response, client_of(scope))
@@ -212,6 +225,7 @@ class Listener:
         on_unroutable: Callable[[MeshError], None],
     ) -> None:
         self.on_unroutable, self.is_in_place = on_unroutable, variables.shell is not None
+        self.variables = variables
         self._respond = respond
         self._models = models
         key, listener = new_key(), listen("127.0.0.1", 0)

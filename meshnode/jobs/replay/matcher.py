@@ -15,6 +15,7 @@ from meshnode.jobs.replay.journal import Journal
 from meshnode.jobs.replay.own_values import OwnValue
 from meshnode.jobs.replay.request_keys import RequestKey
 from meshnode.jobs.replay.rows import RowCodec
+from meshnode.jobs.replay.same_servers import SameServers, base_of
 from meshnode.models.request_types import Answer, Call
 from meshnode.storage.runs import Finished
 
@@ -38,6 +39,7 @@ class Matcher:
         codec: RowCodec,
         report: ReplayReport,
         upstreams_of: Callable[[str], Awaitable[set[str]]],
+        same_servers: SameServers,
         *,
         claim_s: float,
     ) -> None:
@@ -47,6 +49,9 @@ class Matcher:
         self._codec = codec
         self._report = report
         self._upstreams_of = upstreams_of
+        self._same_servers = same_servers
+        self._bases: set[str] | None = None  # those of a sample of the recorded responses
+        self._sampling = asyncio.Lock()
         self._claim_s = claim_s
         self._upstreams: dict[str, set[str]] = {}  # by model, as of its first replayed request
         self._recent: dict[bytes, int] = {}  # row indexes, until the client's cache surely has their responses
@@ -55,6 +60,27 @@ class Matcher:
 
     async def find(self, key: RequestKey) -> Answer | None:
         """Return a recorded response, with this attempt's own values. Raises MeshError if a row cannot be read."""
+        found = await self._find(key)
+        if isinstance(found, str) and self._report.recorded:
+            for server in await self._same_servers.of(key, await self._recorded_bases()):
+                if isinstance(found, str):
+                    found = await self._find(key.at(server)) or found
+        if not isinstance(found, str):
+            return found
+        if self._first_miss is None and self._report.replayed < self._report.recorded:
+            self._first_miss = key, found
+        return None
+
+    async def _recorded_bases(self) -> set[str]:
+        async with self._sampling:
+            if self._bases is None:
+                unused = self._journal.unused(self._journal.first_new_index)
+                rows = await asyncio.gather(*map(self._journal.read, unused[:: len(unused) // COMPARED_AT_ONCE + 1]))
+                self._bases = {base_of(self._codec.decode(row).server) for row in rows}
+        return self._bases
+
+    async def _find(self, key: RequestKey) -> Answer | str:
+        """Return a recorded response, or else why a matching row was rejected, if one was."""
         journal, report, rejection = self._journal, self._report, ""
         while (claimed := await self._claim(key)) is not None:
             index, is_counted = claimed
@@ -81,9 +107,7 @@ class Matcher:
                     self.new_in_a_row = 0
                 return recording.answer(body)
             self._recent.pop(key.raw + key.caller, None)
-        if self._first_miss is None and report.replayed < report.recorded:
-            self._first_miss = key, rejection
-        return None
+        return rejection
 
     def _may_be_in_checkpoint(self, key: RequestKey, row: Finished) -> bool:
         """Return whether a script's kept files may have a row's sample already, so that it wants a further one."""

@@ -67,6 +67,11 @@ class Notes:
             raise StorageError(f"cannot write the job's files: {error.strerror}") from None
         self.environment = {NOTES_VARIABLE: str(folder)}
 
+    @property
+    def has_reports(self) -> bool:
+        """Whether any Python has run with the hooks, as of the last notes that were read."""
+        return self._offset > 0
+
     def close(self) -> None:
         """Stop reading."""
         if self._file is not None:

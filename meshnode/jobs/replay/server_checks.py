@@ -27,7 +27,7 @@ from meshnode.models.request_types import Answer, Call
 from meshnode.models.service import Models
 from meshnode.programs.tasks.run_context import JobSizes
 
-_MODEL_HOST = re.compile(
+MODEL_HOST = re.compile(
     r"(?:aiplatform\.googleapis\.com|\.(?:openai|ai)\.azure\.com|(?:router|api-inference)\.huggingface\.co)$"
     r"|^(?:bedrock(?:-[\w-]+)?|runtime\.sagemaker)\.[\w-]+\.amazonaws\.com$"
     r"|^api\.(?:mistral|cohere|fireworks|perplexity|cerebras|voyageai|deepinfra|replicate|sambanova)\.(?:ai|com)$"
@@ -41,6 +41,7 @@ _FREE_ROUTE = re.compile(
     r"|files|uploads(?:/[^/]+/\w+)?|traces(?:/ingest)?|conversations(?:/[^/]+/items)?|assistants"
     r"|threads(?:/[^/]+/messages)?|api/(?:show|pull|create|copy|blobs/.+))/?$"
 )
+_CLIENT_SERVICES = "https://api.anthropic.com/api/"  # Claude Code's settings and telemetry; the models are under /v1
 
 
 class ServerChecks:
@@ -75,11 +76,11 @@ class ServerChecks:
         """Return whether a POST of no known API may go to its server. model: the one that its body names, if any."""
         parts = urlsplit(url)
         host, path = parts.netloc.rpartition("@")[2], parts.path
-        if _FREE_ROUTE.search(path):
+        if _FREE_ROUTE.search(path) or url.startswith(_CLIENT_SERVICES):
             return True
         is_model_server = (
             parts.hostname in VENDOR_HOSTS
-            or _MODEL_HOST.search(parts.hostname or "")
+            or MODEL_HOST.search(parts.hostname or "")
             or _PAID_ROUTE.search(path)
             or any(host == known and path.startswith(base) for known, base in self._bases)
             or (model and await asyncio.to_thread(find_listed, model, url) is not None)

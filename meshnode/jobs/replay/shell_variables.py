@@ -1,7 +1,8 @@
 """Directs the programs of `meshnode exec` that have no hooks to the gateway, and finds their own servers again.
 
 A variable that is added can hide one that the program would load itself. So a vendor's own URL is assumed only if the
-exported key has that vendor's format, and only Python's hooks get placeholders for the mesh's models.
+exported key has that vendor's format, and only Python's hooks get placeholders for the mesh's models. With
+`--proxy`, a vendor's own URL is neither assumed nor replaced, so a program's cache still finds its entries.
 """
 
 from __future__ import annotations
@@ -28,6 +29,7 @@ _DEFAULTS = {
     "anthropic": ("https://api.anthropic.com", "sk-ant-"),
     "gemini": ("https://generativelanguage.googleapis.com", "AIza"),
 }
+_FROM_ROOT = re.compile(r"(upload/|download/)?v\d\w*/|api/")
 
 
 class ShellVariables:
@@ -50,9 +52,11 @@ class ShellVariables:
             name, (default, key_format) = vendor.base_variables[0], _DEFAULTS.get(vendor.name, ("", ""))
             if not exported and vendor in in_mesh and shell.dotenv_names.isdisjoint(vendor.key_variables):
                 placeholders |= {vendor.key_variables[0]: key} | ({name: default} if default else {})
-            elif default and re.match(key_format, exported):
+            elif default and re.match(key_format, exported) and shell.proxy is None:
                 self._bases[name], self._key_formats[name] = default, key_format
-        self._bases = {name: base for name, base in self._bases.items() if _is_routable(base, direct)}
+        proxied = tuple(f"https://{host}/" for host in shell.proxy.hosts) if shell.proxy else ()
+        routable = (pair for pair in self._bases.items() if _is_routable(pair[1], direct))
+        self._bases = {name: base for name, base in routable if not f"{base}/".startswith(proxied)}
         ours = {name: f"{root}/{OWN_BASE}/{name}" for name in self._bases}
         self.environment = ours | {
             REPLACED_VARIABLE: json.dumps({name: [value, own.get(name)] for name, value in ours.items()}),
@@ -64,8 +68,8 @@ class ShellVariables:
         name, _, rest = path.removeprefix(f"{OWN_BASE}/").partition("/")
         if (base := self._bases.get(name)) is None:
             raise InvalidInput("this URL stands for no variable; use the value that the command was given")
-        query = scope["query_string"].decode("latin-1")
-        url = f"{base.rstrip('/')}/{quote(rest, safe='/:@')}{'?' if query else ''}{query}"
+        base = _with_one_version(name, base, rest) if name in self._key_formats else base
+        url = with_query(f"{base.rstrip('/')}/{quote(rest, safe='/:@')}", scope)
         if name in self._key_formats:
             headers = {one.decode("latin-1"): value.decode("latin-1") for one, value in scope["headers"]}
             if not any(re.match(self._key_formats[name], key) for key in credentials_in(url, headers)):
@@ -77,6 +81,17 @@ class ShellVariables:
                 self._noted.add(name)
                 self._notify(f"assuming {name}={base}; if the program has another server, export its URL")
         return url
+
+
+def with_query(url: str, scope: Scope) -> str:
+    """Return a URL with a request's query."""
+    return f"{url}?{query}" if (query := scope["query_string"].decode("latin-1")) else url
+
+
+def _with_one_version(variable: str, base: str, path: str) -> str:
+    """Return an assumed base URL for a path. Some SDKs add the API's version, and others expect it in the base."""
+    version = next(one.version for one in VENDORS.values() if variable in one.base_variables) or "v1"
+    return base.removesuffix(f"/{version}") + ("" if _FROM_ROOT.match(path) else f"/{version}")
 
 
 def _is_routable(base: str, direct: Collection[str]) -> bool:

@@ -14,7 +14,7 @@ from meshnode.core.config.vendors import VENDORS
 from meshnode.errors import InvalidInput
 from meshnode.gateway.app import PREFIX
 from meshnode.jobs.attempt import UserShell
-from meshnode.jobs.replay.shell_variables import OWN_BASE, ShellVariables
+from meshnode.jobs.replay.shell_variables import OWN_BASE, ShellVariables, with_query
 from meshnode.jobs.startup._meshnode_redirect import DIRECT_VARIABLE, GATEWAY_VARIABLE, ROUTE, is_direct
 from meshnode.models.gateway_address import GatewayAddress
 from meshnode.models.request_types import PATHS
@@ -26,8 +26,8 @@ class Route(NamedTuple):
     """The parts of a request that are in its URL.
 
     prefix: of its model's name in the mesh. gemini: the fields that the "gemini" format adds to the body.
-    is_redirect: the request names its URL in a header; see `redirects`. url: the one at the user's own base URL.
-    error: why the request has no destination.
+    is_redirect: the request names its URL in a header; see `redirects`. url: the one that a program without hooks
+    has meant. error: why the request has no destination.
     """
 
     prefix: str = ""
@@ -69,6 +69,7 @@ class VendorRoutes:
         usual = GatewayAddress(f"{root}/v1", address.key).vendor_environment
         self.environment = {**address.environment, GATEWAY_VARIABLE: root, DIRECT_VARIABLE: " ".join(job.direct)}
         self._shell: ShellVariables | None = None
+        self._proxy = job.shell and job.shell.proxy
         if job.shell is not None:
             self._shell = ShellVariables(root, address.key, job.shell, job.direct, offered)
             self.environment |= self._shell.environment
@@ -88,6 +89,9 @@ class VendorRoutes:
 
     def rewrite(self, scope: Scope) -> Route:
         """Give a request an ordinary route and credential."""
+        if self._proxy and (origin := self._proxy.origins.get(scope["client"])):
+            path = scope["raw_path"].decode("latin-1")
+            return Route(url=with_query(f"{origin}/{path.removeprefix('/')}", scope))
         key, _, path = scope["path"].lstrip("/").partition("/")
         if not hmac.compare_digest(key.encode(errors="replace"), self._key):
             return Route()  # it needs the key in a header

@@ -88,7 +88,9 @@ def _proxy(url: str, own: Any) -> str | None:
     if own is True:
         return None if proxy_bypass(parts.netloc) else usual
     # Clients keep the credentials apart from the URL.
-    return usual if usual and urlsplit(usual).hostname == urlsplit(str(own)).hostname else str(own)
+    exported, used = urlsplit(usual or ""), urlsplit(str(own))
+    is_same = exported.hostname == used.hostname and len({exported.port, used.port} - {None}) < 2
+    return usual if usual and is_same else str(own)
 
 
 def _header(headers: Any, name: str) -> str:

@@ -1,6 +1,7 @@
 """Routes for jobs. Their status and control are those of detached runs.
 
 POST /jobs                   a `JobRequest` as one JSON line, then the files' contents; responds 202 with the status
+POST /jobs/RUN/check-reuse   the run that `reuse` would mean, and why its responses would not be replayed
 GET  /jobs/RUN               the outcome so far: exit code, replay and result files
 GET  /jobs/RUN/log?offset=N  a piece of the output from a byte offset; a negative one counts from the end
 GET  /jobs/RUN/log.txt       all of the output so far
@@ -25,7 +26,7 @@ from starlette.types import Send
 
 from meshnode.core.decode_errors import UNDECODABLE
 from meshnode.errors import InvalidInput, MeshError, TooLarge
-from meshnode.gateway.http.request_body import BODY_SILENCE_S
+from meshnode.gateway.http.request_body import BODY_SILENCE_S, parse_body
 from meshnode.jobs.request import JobRequest
 from meshnode.server.responses import json_response
 from meshnode.server.routes import node_of
@@ -52,6 +53,20 @@ async def read_job(request: Request) -> tuple[JobRequest, AsyncIterator[bytes]]:
     except UNDECODABLE as error:
         raise InvalidInput(f"line 1, the job: {error}; send at least {{command, project}}") from None
     return job, body
+
+
+class _ReuseCheck(msgspec.Struct, forbid_unknown_fields=True):
+    """folder: the submitter's. variables: the job's base URLs."""
+
+    folder: str = ""
+    variables: dict[str, str] = {}
+
+
+async def check_reuse(request: Request) -> Response:
+    """Return what it would mean for a new job to reuse a run."""
+    body = await parse_body(request, _ReuseCheck, 32 << 10)
+    jobs = node_of(request).jobs
+    return json_response(await jobs.check_reuse(request.path_params["run"], body.folder, body.variables))
 
 
 async def get_result(request: Request) -> Response:
@@ -141,6 +156,7 @@ async def _chunks(request: Request) -> AsyncIterator[bytes]:
 ROUTES = [
     Route("/jobs", submit_job, methods=["POST"]),
     Route("/jobs/{run}", get_result),
+    Route("/jobs/{run}/check-reuse", check_reuse, methods=["POST"]),
     Route("/jobs/{run}/log", get_log),
     Route("/jobs/{run}/log.txt", download_log),
     Route("/jobs/{run}/files", get_files),
