@@ -4,7 +4,7 @@ best = Optimize(metric, lms=[small, big], target=85).compile(program, trainset=t
 print(best.report)
 """
 
-from meshnode.integrations.dspy.nearest import load
+from meshnode.integrations.dspy.file_loading import load
 from meshnode.integrations.dspy.report import Report
 from meshnode.integrations.dspy.teleprompters import GEPA, Optimize
 

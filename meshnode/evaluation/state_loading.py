@@ -1,6 +1,8 @@
 """Loads a program's state from a mapping, JSON bytes, a JSON file or a compiled DSPy program.
 
-The output of demo selection, with or without its proof, is read as the state {"demos": […]}.
+This is the reader of all result files; `meshnode.cli.optimize.result_file` writes them. It returns the state that was
+scored: for a demo selection, with or without its proof, the base with {"demos": […]}; for an optimization, the file
+without the keys that were added for DSPy.
 """
 
 from __future__ import annotations
@@ -10,37 +12,78 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
+import msgspec
+
 from consensus.selection.agreement import Proof, check_proof
 from consensus.selection.candidates import fields_of
 from meshnode.core.decode_errors import UNDECODABLE
 from meshnode.core.node_identity import verify
 from meshnode.core.text.json_text import from_json, to_json
+from meshnode.core.text.text_files import decode, path_of
 from meshnode.errors import InvalidInput
 from meshnode.programs.adapters import adapter_for
 
 SELECTION = "meshnode_selection"  # in the metadata of a file from `demos select`
+OPTIMIZATION = "meshnode_optimization"  # in that of a DSPy program's file from `optimize`
 _PROOF_KEYS = frozenset({"mesh_id", "round_id", "validators", "candidates", "certificate"})
 _SELECTION_KEYS = frozenset({"demos", "scores", "digest", "decided"})
+_MARKS = [f'"{key}"'.encode() for key in ("certificate", "decided", SELECTION, OPTIMIZATION)]
+
+
+class FileNotes(msgspec.Struct, frozen=True):
+    """The part of a result file's metadata that its state is read by.
+
+    added: the keys that are only for DSPy. base: the state's keys that the file lacks, or has in DSPy's form.
+    models: each predictor's LM for the state's mesh model, as DSPy saves it.
+    """
+
+    added: list[str] = []
+    base: dict[str, Any] = {}
+    models: dict[str, dict[str, Any]] = {}
 
 
 def state_as_json(given: Any) -> bytes:
     """Return the state as JSON. Other bytes are not validated. Raises InvalidInput."""
     data = _serialized(given)
-    if b'"certificate"' not in data and b'"decided"' not in data and f'"{SELECTION}"'.encode() not in data:
+    if not any(mark in data for mark in _MARKS):
         return data
-    state = _object(data, "the state")
-    return to_json({"demos": _selected_demos(state, data)}) if _is_selection(state) else data
+    content = _object(data, "the state")
+    if _is_selection(content):
+        base = (_notes_in(content, SELECTION) or _notes(content)).base
+        return to_json({**base, "demos": _selected_demos(content, data)})
+    if (notes := _notes_in(content, OPTIMIZATION)) is not None:
+        return to_json({name: value for name, value in content.items() if name not in notes.added} | notes.base)
+    return data
 
 
 def state_as_object(given: Any) -> Mapping[str, Any]:
     """Return the state as a mapping. Raises InvalidInput."""
-    if isinstance(given, Mapping) and not _is_selection(given):
+    if isinstance(given, Mapping) and not _is_selection(given) and _notes_in(given, OPTIMIZATION) is None:
         return given
     return _object(state_as_json(given), "the state")
 
 
+def state_and_models(given: Any) -> tuple[Mapping[str, Any], dict[str, dict[str, Any]]]:
+    """Return the state, and the `FileNotes.models` of its file. Raises InvalidInput."""
+    content = _object(_serialized(given), "the state")
+    notes = _notes_in(content, OPTIMIZATION) or _notes_in(content, SELECTION) or FileNotes()
+    return state_as_object(content), notes.models
+
+
+def _notes_in(content: Mapping[str, Any], kind: str) -> FileNotes | None:
+    metadata = content.get("metadata")
+    return _notes(metadata[kind]) if isinstance(metadata, Mapping) and kind in metadata else None
+
+
+def _notes(value: Any) -> FileNotes:
+    try:
+        return msgspec.convert(value, FileNotes)
+    except msgspec.ValidationError as error:
+        raise InvalidInput(f"the state's metadata is invalid ({error}); use the file as it was written") from None
+
+
 def _is_selection(state: Mapping[str, Any]) -> bool:
-    is_marked = isinstance(metadata := state.get("metadata"), Mapping) and SELECTION in metadata and "demos" in state
+    is_marked = "demos" in state and _notes_in(state, SELECTION) is not None
     return is_marked or state.keys() >= _PROOF_KEYS or state.keys() >= _SELECTION_KEYS
 
 
@@ -62,7 +105,7 @@ def _serialized(given: Any) -> bytes:
         except (TypeError, ValueError, RecursionError) as error:
             raise InvalidInput(f"a state must be JSON-serializable: {error}") from None
     if isinstance(given, str | os.PathLike):
-        return _read(Path(given))
+        return _read(path_of(Path(given)))
     if (adapter := adapter_for(given)) is not None:
         return adapter.state_of(given)
     raise InvalidInput(
@@ -73,7 +116,7 @@ def _serialized(given: Any) -> bytes:
 
 def _read(path: Path) -> bytes:
     try:
-        data = path.read_bytes()
+        data = decode(path.read_bytes(), f"the state in {path}", error=InvalidInput).encode()
     except OSError as error:
         raise InvalidInput(f"cannot read the state from {path}: {error.strerror or error}") from None
     _object(data, f"the state in {path}")

@@ -40,6 +40,9 @@ class InProcessProgram(Protocol):
     def instructions_of(self, state: State) -> dict[str, str]:
         """Return the instructions in a state, by predictor."""
 
+    def readable(self, example: Mapping[str, Any], prediction: Any) -> tuple[Mapping[str, Any], Any]:
+        """Return an example and its row's prediction as the script knows them."""
+
     def spent(self) -> Spent | None:
         """Return the usage so far, or None if there is none."""
 

@@ -35,6 +35,7 @@ from meshnode.optimization import held_out, trial_progress
 from meshnode.optimization.concurrency import run_all
 from meshnode.optimization.cost_rules import cheapest_on_target, drop_dominated, next_on_target
 from meshnode.optimization.demo_kinds import KINDS, LARGER_SET, affords_larger, kind_of
+from meshnode.optimization.finite import WithoutRepeats
 from meshnode.optimization.history import History
 from meshnode.optimization.instruction_diff import diff_instructions
 from meshnode.optimization.options import OptimizeOptions
@@ -65,7 +66,9 @@ from meshnode.optimization.sampling import (
 )
 from meshnode.optimization.score_scale import real_scores, with_failure_score
 from meshnode.optimization.search_space import Candidate, Space, Trial, best_of, digest, prompt_size
-from meshnode.optimization.state_precheck import takes_no_state
+from meshnode.optimization.signal_check import SignalCheck
+from meshnode.optimization.state_precheck import saved_program, takes_no_state
+from meshnode.optimization.strategies import Beam, Bootstrap, Genetic, RandomSearch
 from meshnode.optimization.tradeoff import best_of_each_kind, trade_offs
 from meshnode.optimization.trial_runner import TrialRunner
 from meshnode.programs.state_validation import MODEL
@@ -140,6 +143,9 @@ class Optimizer:
         self._reserve = Reserve(self._run_id, request.budget_usd or current_run().budget_usd)
         self._job: JobBudget | None = None  # set if its budget has required a sample
         self._may_try_larger = True
+        self._signal = SignalCheck(self._space, request, self._runner, self._require_funds)
+        # No sample predicts other strategies: GEPA learns from feedback, even if all scores are 0.
+        self._may_sample = type(self._strategy) in (RandomSearch, Bootstrap, Beam, Genetic, WithoutRepeats)
         self._by_state: dict[str, Trial] = {}
         self._best_rows: BatchedEvaluation | None = None
         self._running: dict[int, tuple[Candidate, BatchedEvaluation]] = {}
@@ -281,6 +287,16 @@ class Optimizer:
         if self._request.wait_out_outages:  # otherwise the caller sees the failed trials in the result
             self._require_success(self._trials())
             await self._repeat_early_failures()
+        await self._signal.check_trials(self._trials(), has_side_runs=isinstance(self._strategy, Gepa))
+
+    async def _sample_once(self, candidates: Mapping[int, Candidate], own: Mapping[int, BatchedEvaluation]) -> None:
+        """Before the first race, raise MeshError if neither the base nor a sample of candidates has a success."""
+        if not (self._may_sample and candidates) or 0 in candidates:
+            return
+        self._may_sample = False
+        if self._known.keys().isdisjoint(candidates) and self._signal.is_missing(trials := self._trials()):
+            proposed = [(candidates[number].state, own[number]) for number in candidates]
+            await self._signal.check_sample(proposed, self._order, trials, self._max_trials - len(trials))
 
     def _require_model_effect(self) -> None:
         base = self.done[0]
@@ -326,6 +342,7 @@ class Optimizer:
         async with self._opened(candidates) as own:
             entrants = rivals | {number: one for number, one in own.items() if not self._is_unbuilt(number)}
             try:
+                await self._sample_once(candidates, own)
                 if not all(number in self.done for number in candidates):
                     await self._run_race(Race(self._in_order(entrants), len(self._order), rule), entrants)
             except BudgetUsedUp:
@@ -473,6 +490,10 @@ class Optimizer:
             raise MeshError(
                 f"each example failed for a reason that no candidate can change: {trial.error}; fix it and start again"
             )
+        if trial.number == 0 and trial.candidate.saved_program is None and self._request.in_process is None:
+            space = self._space  # not earlier, since the program may be slow to build
+            saved = await saved_program(self._mesh, self._program, self._request.tags, space.base, space.models)
+            trial = replace(trial, candidate=replace(trial.candidate, saved_program=saved))
         if (target := self._space.target) is not None:
             is_usable = trial.is_scored and trial.failed < trial.examples
             trial = replace(trial, meets_target=is_usable and not trial.dropped and trial.score >= target)

@@ -9,8 +9,9 @@ import msgspec
 
 from meshnode.evaluation.failure_causes import FailureCauses
 from meshnode.evaluation.results import Spent
+from meshnode.optimization.dspy_state import SavedProgram, dspy_part
 from meshnode.optimization.instruction_diff import InstructionDiff
-from meshnode.optimization.search_space import Trial, best_of
+from meshnode.optimization.search_space import State, Trial, best_of
 from meshnode.optimization.tradeoff import TradeOff
 from meshnode.programs.nearest_demos import demo_count
 from meshnode.programs.state_validation import MODEL
@@ -88,7 +89,10 @@ class OptimizationResult(msgspec.Struct, frozen=True, kw_only=True):
     kinds: dict[str, TradeOff] = {}
 
     def to_json(self) -> dict[str, Any]:
-        """Return the output of `meshnode optimize --json`. "run" appears only if saved, "complete" only if false."""
+        """Return the output of `meshnode optimize --json`, plus "saved_program" for a DSPy program.
+
+        "run" appears only if saved, "complete" only if false.
+        """
         value: dict[str, Any] = {
             "score": self.score,
             "base_score": self.base_score,
@@ -125,6 +129,8 @@ class OptimizationResult(msgspec.Struct, frozen=True, kw_only=True):
             value["warnings"] = self.warnings
         if not self.complete:
             value["complete"] = False
+        if self.trials and (saved := _saved_program(self.trials[0], self.state)) is not None:
+            value["saved_program"] = msgspec.to_builtins(saved)
         return value
 
 
@@ -154,7 +160,7 @@ class OptimizationProgress(msgspec.Struct, frozen=True, kw_only=True):
     instruction_diffs: list[InstructionDiff] = []
 
 
-class BestState(msgspec.Struct, frozen=True, kw_only=True):
+class BestState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The best state among the finished trials of an optimization. best: its trial. trials: how many have finished."""
 
     state: dict[str, Any]
@@ -162,6 +168,7 @@ class BestState(msgspec.Struct, frozen=True, kw_only=True):
     base_score: float
     best: int
     trials: int
+    saved_program: SavedProgram | None = None
 
 
 def best_state(trials: Sequence[Trial]) -> BestState | None:
@@ -170,8 +177,19 @@ def best_state(trials: Sequence[Trial]) -> BestState | None:
         return None
     best = best_of(trials)
     return BestState(
-        state=best.candidate.state, score=best.score, base_score=base.score, best=best.number, trials=len(trials)
+        state=best.candidate.state,
+        score=best.score,
+        base_score=base.score,
+        best=best.number,
+        trials=len(trials),
+        saved_program=_saved_program(base, best.candidate.state),
     )
+
+
+def _saved_program(base: Trial, state: State) -> SavedProgram | None:
+    saved = base.candidate.saved_program
+    is_described = dspy_part(state) == dspy_part(base.candidate.state)  # a plug-in's states may have any shape
+    return saved if saved is None or is_described else SavedProgram(models=saved.models)
 
 
 def merge_failures(groups: Iterable[Mapping[str, int]]) -> dict[str, int]:

@@ -13,6 +13,7 @@ import msgspec
 from meshnode.core.text.parse_values import json_or_text, parse_typed_list
 from meshnode.core.text.suggestions import did_you_mean
 from meshnode.errors import InvalidInput
+from meshnode.optimization.dspy_state import SavedProgram
 from meshnode.optimization.search_versions import RULES, SearchRules, rules_of
 from meshnode.programs.nearest_demos import demo_count, is_retrieval
 from meshnode.programs.state_validation import MODEL
@@ -102,6 +103,7 @@ class Candidate(msgspec.Struct, frozen=True):
 
     collect: indices into the space's demos. If set, the candidate collects demos from these instead of being scored.
     original_instructions: those that the search started from, if the strategy has rewritten them.
+    saved_program: only for the base of a DSPy program, so that any checkpoint can become a file for DSPy.
     """
 
     state: dict[str, Any]
@@ -109,6 +111,7 @@ class Candidate(msgspec.Struct, frozen=True):
     note: str = ""
     collect: tuple[int, ...] = ()
     original_instructions: str | dict[str, str] | None = None
+    saved_program: SavedProgram | None = None
 
 
 class Trial(msgspec.Struct, frozen=True, kw_only=True):

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import Mapping, Sequence
+from typing import Any
 
 import msgspec
 import structlog
@@ -27,8 +28,10 @@ from meshnode.evaluation.scheduler.messages import RunTask
 from meshnode.evaluation.scheduler.node_tracker import Distributed
 from meshnode.mesh import Member, Mesh
 from meshnode.optimization import mutation
+from meshnode.optimization.dspy_state import SavedProgram, dspy_part
 from meshnode.optimization.search_space import Space, State
 from meshnode.programs.adapters import Predictor
+from meshnode.programs.state_validation import MODEL
 from meshnode.recovery import Reason
 
 log = structlog.get_logger("meshnode.optimization")
@@ -136,6 +139,21 @@ async def predictors_of(mesh: Mesh, program: str, tags: Mapping[str, str]) -> li
     """Return the predictors of a DSPy program. None: it is another kind, or no node could tell."""
     found = (one.get("predictors") for one in await inspect_program(mesh, program, tags))
     return next((msgspec.convert(one, list[Predictor]) for one in found if one is not None), None)
+
+
+async def saved_program(
+    mesh: Mesh, program: str, tags: Mapping[str, str], base: State, models: Sequence[str] = ()
+) -> SavedProgram | None:
+    """Describe a DSPy program for the files of a search. None: it is another kind, or no node could tell."""
+    state, by_model = dict[str, Any](), dict[str, Any]()
+    for model in models or [base.get(MODEL, "")]:
+        own = dspy_part(base) | ({MODEL: model} if model else {})
+        described = await inspect_program(mesh, program, tags, to_json(own) if own else None)
+        # Earlier releases describe no models, and leave out the demos.
+        if (found := next((one for one in described if one.get("saved_models") is not None), None)) is None:
+            return None
+        state, by_model = found["saved_state"] or {}, by_model | ({model: found["saved_models"]} if model else {})
+    return SavedProgram(state, by_model)
 
 
 def shows_demos(predictors: Sequence[Predictor], fields: set[str], *, has_teacher: bool = False) -> bool:

@@ -125,7 +125,7 @@ class TrialRunner:
 
     async def open(
         self,
-        slot: int,
+        slot: int | None,
         state: State,
         examples: Sequence[Mapping[str, Any]],
         *,
@@ -135,11 +135,12 @@ class TrialRunner:
     ) -> BatchedEvaluation:
         """Return a state's evaluation with its stored rows; `close` it afterwards.
 
-        slot: the trial number under which its rows are stored. is_final: see `BatchedEvaluation.load`.
+        slot: the trial number under which its rows are stored, if any. is_final: see `BatchedEvaluation.load`.
         is_program: False if its rows are not program runs. changes: to its settings.
         """
-        settings = msgspec.structs.replace(self.settings(state, slot), **changes)
-        evaluation = BatchedEvaluation(self._mesh, self._program, examples, settings, self._run, slot)
+        settings = msgspec.structs.replace(self.settings(state, slot or 0), **changes)
+        run = None if slot is None else self._run
+        evaluation = BatchedEvaluation(self._mesh, self._program, examples, settings, run, slot or 0)
         await evaluation.load(is_final=is_final)
         good = next((examples[row.index] for row in evaluation.rows.values() if row.error is None), None)
         if is_program and good is not None and not (good_examples := self._good_examples[str(state.get(MODEL))]):

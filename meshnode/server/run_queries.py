@@ -27,8 +27,10 @@ from meshnode.evaluation.stored_row import to_stored_row
 from meshnode.evaluation.table_export import error_line, line_of, plain
 from meshnode.models.limits.prices import cost_of
 from meshnode.optimization.demos.request import KIND as SELECTION
+from meshnode.optimization.dspy_state import for_display
 from meshnode.optimization.instruction_diff import diff_instructions
 from meshnode.optimization.parameter_importance import importance_of
+from meshnode.optimization.request import INPUTS
 from meshnode.optimization.results import summary
 from meshnode.optimization.search_space import Trial
 from meshnode.optimization.tradeoff import trade_offs
@@ -129,7 +131,7 @@ def describe(params: Mapping[str, str], meshes: Meshes = None) -> dict[str, Any]
             "done": done,
             "failed": failed,
             "state_of_program": _truncate(run.state, WHOLE),
-            "demos": [_truncate(one, WHOLE // 8) for one in demos],
+            "demos": [_truncate(for_display(one, run.settings.get(INPUTS, ())), WHOLE // 8) for one in demos],
             "progress": data.get(PROGRESS),
             **_describe_trials(trials, _number(params, "trial", 0, 0, 1_000_000)),
             "score_history": run.score_history(),

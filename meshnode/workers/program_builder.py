@@ -27,7 +27,7 @@ from meshnode.programs.isolation.module_state import ModuleState
 from meshnode.programs.isolation.program_copies import Built
 from meshnode.programs.nearest_demos import NearestIndex, retrieval_in
 from meshnode.programs.referenced_globals import ReferencedGlobals, names_in
-from meshnode.programs.state_validation import TAKES_NONE, check_keys, variables_of
+from meshnode.programs.state_validation import TAKES_NONE, check_keys, split_model, variables_of
 from meshnode.programs.tasks.inputs import case_tolerant
 from meshnode.recovery import Reason
 from meshnode.workers.program_lifecycle import ProgramLifecycle, has_life_cycle
@@ -127,7 +127,8 @@ class Programs:
 
         gaps: its requests that no budget can limit. The others are None unless its adapter knows them.
         """
-        function = self.build(name, state).function
+        own, model = split_model(state)
+        function = self.build(name, own).function
         return {
             "gaps": budget_gaps_of(function, self._app.programs[name]),
             "instructions": getattr(function, "find_instructions", lambda: None)(),
@@ -135,6 +136,7 @@ class Programs:
             "inputs": getattr(function, "find_inputs", lambda: None)(),
             "demos": getattr(function, "find_demos", lambda: None)(),
             "saved_state": getattr(function, "find_saved_state", lambda: None)(),
+            "saved_models": getattr(function, "find_saved_models", lambda _: None)(model),
             "reflection_prompt": getattr(function, "find_reflection_prompt", lambda: None)() if with_prompt else None,
         }
 

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import json
 from pathlib import Path
 from typing import Any
 
 from meshnode.cli.common.output import failure_pairs, print_json, print_pairs, print_status, print_table
 from meshnode.cli.optimize.costs import print_trade_offs, target_pairs
+from meshnode.cli.optimize.result_file import write_state
 
 ROWS = 20  # rows in the trial table
 NO_GAIN = "none; no candidate beat the base"
@@ -23,7 +23,9 @@ def report(result: dict[str, Any], out: Path | None, *, as_json: bool) -> None:
 
     if why := why_worse(result):
         print_status(f"warning: the result is worse than the base: {why}" + (f"; {out} has the base" if out else ""))
-    write_state(result.get("base_state", result["state"]) if why else result["state"], out)
+    write_state(
+        result.get("base_state", result["state"]) if why else result["state"], out, result.pop("saved_program", None)
+    )
     if result.get("complete") is False:
         hint = f"continue with --resume {result.get('run')} and a higher --budget-usd"
         print_status(
@@ -77,14 +79,6 @@ def held_out_pairs(held_out: dict[str, Any] | None, best: int, base: str = "the 
         "held-out score": f"{held_out['score']:.2f} ({'; '.join(details)})",
         "improvement": f"{difference} (95 % interval {low:+.2f} to {high:+.2f}); {verdict}" if best else NO_GAIN,
     }
-
-
-def write_state(state: dict[str, Any], out: Path | None) -> None:
-    """Write a program's state to a file, if one is given."""
-    from meshnode.cli.common.output_files import write_result
-
-    if out is not None:
-        write_result(out, json.dumps(state, ensure_ascii=False, indent=2) + "\n")
 
 
 def print_trials(trials: list[dict[str, Any]]) -> None:

@@ -11,6 +11,7 @@ from typing import Any
 
 from meshnode.cli.common.output import print_json, print_line, print_pairs, print_status, print_table
 from meshnode.cli.optimize.report import held_out_pairs
+from meshnode.cli.optimize.result_file import print_loading
 from meshnode.cli.optimize.selection_file import write_selection
 from meshnode.core.text.terminal_escaping import visible
 from meshnode.errors import MeshError
@@ -66,21 +67,14 @@ def report_selection(found: dict[str, Any], out: Path | None, *, as_json: bool) 
         print_status(f"warning: NOT AGREED BY THE MESH; one node selected these demos, because {found['reason']}")
         if out is not None:
             print_status(f"{out} has the demos but no proof")
-    if loadable is not None:
-        print_status(f"load the demos in DSPy with: program.load({json.dumps(str(loadable), ensure_ascii=False)})")
-        if _has_mesh_model(found["dspy_state"]):
-            print_status("a predictor in it uses a model named mesh/…, so that program needs meshnode and a mesh")
-
-
-def _has_mesh_model(state: dict[str, Any]) -> bool:
-    from meshnode.optimization.demos.dspy_state import predictors_in
-
-    return any(str((one.get("lm") or {}).get("model")).startswith("mesh/") for one in predictors_in(state).values())
+    if out is not None and found.get("dspy_state"):
+        print_loading(out, loadable, found["dspy_state"], found.get("base", {}))
 
 
 def print_selection(found: dict[str, Any], *, as_json: bool) -> None:
     """Print a `Selection`, given as its JSON."""
     from meshnode.cli.runs.rows import format_spend
+    from meshnode.optimization.dspy_state import for_display
 
     if (tested := found.get("held_out")) and tested["difference"] < 0:
         (print_status if as_json else print_line)(
@@ -109,7 +103,11 @@ def print_selection(found: dict[str, Any], *, as_json: bool) -> None:
         pairs["improvement"] = "not measured; a held-out score needs 40 examples, and a --test-share above 0"
     pairs |= {"spent": format_spend(found["spent"])} if found.get("spent") else {}
     print_pairs(pairs | ({"run": found["run"]} if found.get("run") else {}))
-    rows = zip(found["scores"], found["proposers"], found["traces"], found["demos"], strict=True)
+    # Earlier releases name the inputs only in the traces of a DSPy program, whose steps have a predictor.
+    steps = (step for trace in found["traces"] for step in trace if "predictor" in step)
+    inputs = found.get("inputs") or [name for step in steps for name in step.get("inputs", ())]
+    demos = [for_display(demo, inputs) for demo in found["demos"]]
+    rows = zip(found["scores"], found["proposers"], found["traces"], demos, strict=True)
     print_table(
         ("#score", "by", "#steps", "demo"),
         ((f"{100 * score:.2f}", names(by), str(len(trace)), _excerpt(demo)) for score, by, trace, demo in rows),

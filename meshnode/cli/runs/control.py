@@ -24,7 +24,7 @@ from meshnode.cli.evaluate.progress import progress_bar
 from meshnode.cli.jobs.output import save_local_job, wait_for_job
 from meshnode.cli.jobs.sweeps import get_sweep, print_sweep, wait_for_sweep
 from meshnode.cli.optimize import report as optimize_report
-from meshnode.cli.optimize.report import write_state
+from meshnode.cli.optimize.result_file import write_state
 from meshnode.cli.optimize.selection_report import report_selection, round_view
 from meshnode.cli.optimize.view import live_view, print_view
 from meshnode.cli.runs.detached import format_run_spend, format_score, print_run_status
@@ -329,7 +329,7 @@ def _path(run: str) -> str:
 def _report_unfinished(status: dict[str, Any], best: dict[str, Any] | None, *, out: Path | None, as_json: bool) -> None:
     """Print how far a paused, cancelled or failed run got, and write an optimization's best state."""
     if best is not None:
-        write_state(best["state"], out)
+        write_state(best["state"], out, best.pop("saved_program", None))
     if as_json:
         print_json(status | (best or {}))
         return

@@ -27,8 +27,8 @@ from meshnode.evaluation import metrics
 from meshnode.evaluation.metrics.results import measure
 from meshnode.integrations.dspy.codec import Classes, NotSerializable, decode, encode
 from meshnode.integrations.dspy.structure import named_predictors
-from meshnode.optimization.demos.dspy_state import AUGMENTED, CODED, demos_by_predictor, has_parts
 from meshnode.optimization.demos.round_spec import BOOTSTRAP, BOOTSTRAPPED, SCORED, TRACED
+from meshnode.optimization.dspy_state import AUGMENTED, CODED, demos_by_predictor, has_parts
 
 _PLAIN = (str, int, float, bool, type(None))
 

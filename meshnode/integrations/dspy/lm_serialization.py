@@ -6,7 +6,8 @@ does. The call runs locally if no node has the model or a setting is not on the 
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
 from typing import Any
 
 import dspy
@@ -14,7 +15,9 @@ import dspy
 from meshnode.core.text.redaction import register_secret
 from meshnode.errors import InvalidInput
 from meshnode.integrations.dspy.codec import NotSerializable
-from meshnode.integrations.dspy_provider import PREFIX, is_registered
+from meshnode.integrations.dspy_provider import PREFIX, base_of, is_registered, upstream_at
+from meshnode.integrations.dspy_upstream import plain_name
+from meshnode.models.routing.upstream_identity import Upstream
 from meshnode.programs.tasks.observation import SAMPLING
 
 #: Where and how to connect; each node has its own.
@@ -22,8 +25,12 @@ CONNECTION = {
     "api_key", "api_base", "base_url", "headers", "extra_headers", "timeout", "api_version", "azure_ad_token_provider",
     "organization", "project", "extra_query", "custom_llm_provider",
 }  # fmt: skip
-#: The keys of a saved model that may leave its node.
-SAVED_MODEL_KEYS = SAMPLING | {"model", "model_type", "cache", "num_retries"}
+_SAVED_ATTRIBUTES = {"model", "model_type", "cache", "num_retries"}
+_CLASS_KEY, _DSPY_CLASS = "_dspy_lm_class", "dspy.clients.lm.LM"
+#: The keys that DSPy's `save` writes beside a request's settings. It never writes an API key, so that one is refused.
+_NOT_SETTINGS = {*_SAVED_ATTRIBUTES, _CLASS_KEY, "finetuning_model", "launch_kwargs", "train_kwargs", *CONNECTION} - {
+    "api_key"
+}
 _CHAT_TYPES = {"chat", "auto"}
 _ADAPTERS = {kind.__name__: kind for kind in (dspy.ChatAdapter, dspy.JSONAdapter, dspy.XMLAdapter)}
 
@@ -54,6 +61,61 @@ def make(description: Any, known: Iterable[Any]) -> Any:
     if str(description["model"]).startswith(PREFIX) and description["type"] in _CHAT_TYPES and is_registered():
         return dspy.LM(description["model"], cache=bool(description["cache"]), num_retries=0, **wanted)
     raise NotSerializable(f"the language model {str(description['model'])[:80]!r}")
+
+
+def from_saved(saved: Mapping[str, Any], known: Sequence[Any]) -> Any:
+    """Rebuild a model that DSPy has saved: from a known one of that name, or else as the mesh's. Raises as `make` does.
+
+    The saved address is ignored. Other settings than those of sampling must be the known model's.
+    """
+    name = str(saved.get("model"))
+    own: Any = next((lm for lm in known if lm.model == name), None)
+    if (kind := saved.get(_CLASS_KEY, _DSPY_CLASS)) not in (
+        _DSPY_CLASS,
+        f"{type(own).__module__}.{type(own).__qualname__}",
+    ):
+        raise InvalidInput(f"the saved model has the custom class {str(kind)[:80]}; return such a model from @app.lm")
+    trusted = {} if own is None else {**vars(own), "engine": getattr(own, "engine", None), **own.kwargs}
+    settings = {
+        key: value
+        for key, value in saved.items()
+        if key not in _NOT_SETTINGS and value is not None and (key in SAMPLING or value != trusted.get(key))
+    }
+    if "max_tokens" in settings and "max_completion_tokens" in trusted:  # `save` has renamed it
+        settings["max_completion_tokens"] = settings.pop("max_tokens")
+    cache, model_type = saved.get("cache", True), saved["model_type"]
+    if own is not None or name.startswith(PREFIX):
+        return make({"model": name, "type": model_type, "cache": cache, "kwargs": settings}, known)
+    if model_type not in (*_CHAT_TYPES, "responses") or (on_mesh := _mesh_name(name)) is None:
+        raise InvalidInput(f"the saved model {name[:80]!r} is not available; add it to @app.lm or to the mesh")
+    return dspy.LM(on_mesh, model_type=model_type, cache=bool(cache), num_retries=0, **check_sampling(settings))
+
+
+def _mesh_name(name: str) -> str | None:
+    """Return the mesh's name for a model of plain DSPy, unless it has none, or uses that name for another model."""
+    provider, _, model = name.partition("/") if "/" in name else ("openai", "", name)
+    if not model or not is_registered() or (upstream := _upstream_of(dspy.LM(PREFIX + model))) is None:
+        return None
+    is_alias = provider == "openai" and plain_name(Upstream("openai", model), "chat") is None  # as at the gateway
+    return PREFIX + model if is_alias or upstream.model == model else None
+
+
+def _upstream_of(lm: Any) -> Upstream | None:
+    return upstream_at(base_of(lm), lm.model.removeprefix(PREFIX))
+
+
+def saved_for_dspy(lm: Any) -> dict[str, Any]:
+    """Return a mesh model as DSPy saves it. A vendor's model gets the name under which plain DSPy calls it."""
+    upstream = _upstream_of(lm)
+    if upstream is not None and (name := plain_name(upstream, lm.model_type)) is not None:
+        with suppress(Exception):  # DSPy restricts the settings of reasoning models by their name
+            lm = dspy.LM(name, cache=lm.cache, **{key: value for key, value in lm.kwargs.items() if key in SAMPLING})
+    return without_connection(lm.dump_state())
+
+
+def without_connection(saved: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the part of a saved model that may leave its node."""
+    return {name: value for name, value in saved.items() if name in SAMPLING or name in _SAVED_ATTRIBUTES}
 
 
 def _same_kind(one: Any, other: Any) -> bool:

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import copy
 import inspect
-import os
 from collections.abc import Mapping
 from typing import Any
 
@@ -19,7 +18,6 @@ from meshnode.core.text.json_text import to_json
 from meshnode.errors import InvalidInput
 from meshnode.evaluation.state_loading import state_as_object
 from meshnode.integrations.dspy import demos
-from meshnode.integrations.dspy.internals import mark_compiled
 from meshnode.integrations.dspy.structure import classes_of, submodules
 from meshnode.programs.nearest_demos import NearestIndex, Retrieval, may_retrieve, retrieval_in
 
@@ -65,25 +63,6 @@ class WithNearestDemos(dspy.Module):
             raise InvalidInput("this state has no examples to retrieve; load it with meshnode.dspy.load")
         self.program.load_state(state[PROGRAM], **options)
         self.index = NearestIndex(_decoded(retrieval, self.program))
-
-
-def load(program: Any, path: str | os.PathLike[str], **options: Any) -> Any:
-    """Return a copy of a program in the state that the `save` of a result of `Optimize` has written as JSON.
-
-    Unlike DSPy's `load`, whose options it takes, it also reads the result of `retrieve=True`, and the file that
-    `meshnode demos select` has written in any release. Raises InvalidInput.
-    """
-    state, loaded = state_as_object(path), program.deepcopy()
-    if state.keys() == {"demos"} and isinstance(state["demos"], list):
-        demos.show(loaded, state["demos"], classes_of(loaded))
-        return loaded
-    if (retrieval := retrieval_in(state)) is not None:
-        if PROGRAM not in state:
-            raise InvalidInput(f"{path} was not saved by a DSPy program; apply it with mesh.remote(NAME, PATH)")
-        loaded = WithNearestDemos(loaded, retrieval)
-        mark_compiled(loaded)
-    loaded.load_state(state, **options)
-    return loaded
 
 
 def take_retrieval(data: bytes, module: Any) -> tuple[bytes, Retrieval | None]:

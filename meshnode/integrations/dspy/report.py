@@ -6,10 +6,13 @@ from dataclasses import dataclass, field
 from types import SimpleNamespace
 from typing import Any
 
+import dspy
 import msgspec
 import structlog
 
 from meshnode.core.text.money import dollars
+from meshnode.integrations.dspy.nearest import WithNearestDemos
+from meshnode.integrations.dspy.structure import named_predictors
 from meshnode.jobs.startup._meshnode_evaluations import report_result
 from meshnode.optimization.demo_kinds import RETRIEVAL_NOTICE
 from meshnode.optimization.results import HeldOut
@@ -28,6 +31,7 @@ class Report:
     usd_per_1000: the cost of 1,000 calls of the result. spent_usd: that of the search. Both are None if unknown.
     complete: False if the budget ended the search. trials: a summary of each candidate.
     kinds: the best candidate with each kind of demos, on the scoring set. retrieves: the result has the nearest ones.
+    loading: how to save and load the result, if DSPy's defaults would not restore it.
     """
 
     held_out: HeldOut | None
@@ -41,6 +45,7 @@ class Report:
     trials: list[dict[str, Any]] = field(default_factory=list)
     kinds: dict[str, TradeOff] = field(default_factory=dict)
     retrieves: bool = False
+    loading: str = ""
 
     @property
     def score(self) -> float | None:
@@ -87,8 +92,26 @@ class Report:
             cost = "cost unknown" if one.usd_per_1000 is None else f"{dollars(one.usd_per_1000)} per 1,000 calls"
             pairs[kind] = f"{one.score:.2f} on {one.examples} scoring examples; {cost}"
         if self.retrieves:
-            pairs["note"] = f"{RETRIEVAL_NOTICE}; load its file with meshnode.dspy.load"
+            pairs["note"] = RETRIEVAL_NOTICE
+        if self.loading:
+            pairs["loading"] = self.loading
         return pairs
+
+
+def loading_advice(program: Any, chosen_lm: Any) -> str:
+    """Return `Report.loading` for a result. chosen_lm: None if there was no choice."""
+    retrieves, is_unsafe = isinstance(program, WithNearestDemos), False
+    if chosen_lm is not None:
+        if len(named_predictors(program)) > len(program.predictors()):
+            return (
+                "JSON omits the model of a compiled submodule; use program.save(DIR, save_program=True) and dspy.load"
+            )
+        has_address = chosen_lm.kwargs.get("api_base") or chosen_lm.kwargs.get("base_url")
+        is_unsafe = bool(has_address) or type(chosen_lm) is not dspy.LM
+    arguments = "FILE, allow_unsafe_lm_state=True" if is_unsafe else "FILE"
+    if retrieves:
+        return f"plain DSPy cannot load its file; use program = meshnode.dspy.load(program, {arguments})"
+    return f"DSPy loads the model's address or class only with program.load({arguments})" if is_unsafe else ""
 
 
 def attach(program: Any, report: Report, student: Any) -> Any:

@@ -132,6 +132,13 @@ class ScriptProgram:
         """Return the instructions in a state, by predictor."""
         return {name: one.signature.instructions for name, one in self.build({**state, "demos": []}).named_predictors()}
 
+    def readable(self, example: Mapping[str, Any], prediction: Any) -> tuple[Mapping[str, Any], Any]:
+        """Return a row without its number, and the fields of the prediction that a trace key stands for."""
+        made = prediction and self._runs[prediction[TRACE]]["prediction"]
+        return _as_row(self._examples[example[ROW]]), _as_row(made) if isinstance(made, dspy.Example) else _as_json(
+            made
+        )
+
     def spent(self) -> Spent | None:
         """Return the usage of the program, the metric and the reflections so far, at list prices."""
         return self._spent

@@ -22,7 +22,7 @@ import msgspec
 
 from meshnode.errors import AppError, InvalidInput
 from meshnode.integrations.dspy.codec import Classes, decode, encode, fields_of
-from meshnode.integrations.dspy.lm_serialization import check_sampling, describe, make
+from meshnode.integrations.dspy.lm_serialization import check_sampling, describe, from_saved, make
 from meshnode.integrations.dspy.structure import digest, named_predictors
 
 MAX_BYTES = 2 * 1024 * 1024
@@ -31,7 +31,6 @@ MAX_DEMOS = 2_000
 _NON_PREDICTOR_KEYS = frozenset({"structure", "metadata", "variables"})  # not predictors; variables go to the session
 _INSTRUCTIONS = "instructions"
 _KEYS = frozenset({"demos", "signature", "config", "lm", "traces", "train"})
-_LM_OF_DSPY = frozenset({"_dspy_lm_class", "model", "model_type", "cache", "num_retries"})
 
 
 def dump(module: Any, classes: Classes) -> bytes:
@@ -66,10 +65,13 @@ def apply(data: bytes, module: Any, classes: Classes, models: Sequence[Any]) -> 
     instructions = state.pop(_INSTRUCTIONS) if has_instructions else None
     if list(predictors) == ["self"] and "signature" in state:
         state = {"self": state}
-    given = state.keys()
-    if given and given != predictors.keys():
-        wrong = ", ".join(sorted(given ^ predictors.keys()))[:200]
-        raise InvalidInput(f"the state's predictors do not match this program's: {wrong}")
+    if state and state.keys() != predictors.keys():
+        saved = dict(module.named_parameters())  # DSPy's `save` skips compiled submodules, and adds retrievers
+        others = state.keys() - predictors.keys()
+        if state.keys() != saved.keys() or any(saved[name].dump_state() != state[name] for name in others):
+            wrong = ", ".join(sorted(state.keys() ^ predictors.keys()))[:200]
+            raise InvalidInput(f"the state's predictors do not match this program's: {wrong}")
+    given = [name for name in state if name in predictors]
     changes = [(predictors[name], *_checked(name, state[name], predictors[name], classes, models)) for name in given]
     for predictor, demos, signature, config, lm in changes:
         predictor.demos = demos
@@ -164,14 +166,8 @@ def _signature(name: str, given: Any, signature: Any) -> Any:
 def _model(given: Any, predictor: Any, models: Sequence[Any]) -> Any:
     if given is None:
         return None
-    given = dict(_object(given, "lm"))
-    if "model_type" in given:  # DSPy's saved format, with the settings at the top level
-        flat = {name: value for name, value in given.items() if name not in _LM_OF_DSPY and value is not None}
-        given = {
-            "model": given.get("model"), "type": given["model_type"], "cache": given.get("cache", True), "kwargs": flat
-        }  # fmt: skip
-    own = [predictor.lm] if predictor.lm is not None else []
-    return make(given, [*own, *models])
+    known = [*filter(None, [predictor.lm]), *models]
+    return from_saved(given, known) if "model_type" in _object(given, "lm") else make(given, known)
 
 
 def _object(value: Any, what: str) -> Mapping[str, Any]:

@@ -21,7 +21,7 @@ from meshnode.evaluation.scheduler.messages import RunTask
 from meshnode.integrations.dspy import internals
 from meshnode.integrations.dspy.nearest import WithNearestDemos
 from meshnode.integrations.dspy.proxy import slots_of
-from meshnode.integrations.dspy.report import Report, attach
+from meshnode.integrations.dspy.report import Report, attach, loading_advice
 from meshnode.integrations.dspy.script_program import ScriptProgram
 from meshnode.integrations.dspy.wide_gepa import MeshGEPA
 from meshnode.jobs.sizes import job_sizes
@@ -133,6 +133,7 @@ class Optimize(Teleprompter):
                 kind: replace(one, usd_per_1000=None) if program.unpriced else one for kind, one in found.kinds.items()
             },
             retrieves=isinstance(best, WithNearestDemos),
+            loading=loading_advice(best, models.get(chosen.candidate.state.get(MODEL, ""))),
             complete=found.complete,
             trials=[summary(replace(one, cost_usd=None) if program.unpriced else one) for one in found.trials],
         )

@@ -26,7 +26,14 @@ from meshnode.integrations.dspy import demos, internals, program_attributes, sta
 from meshnode.integrations.dspy.cache_setup import share_in_worker
 from meshnode.integrations.dspy.callback_events import EventRecorder
 from meshnode.integrations.dspy.codec import NotSerializable, decode
-from meshnode.integrations.dspy.lm_serialization import SAVED_MODEL_KEYS, as_models, check_sampling, make, make_adapter
+from meshnode.integrations.dspy.lm_serialization import (
+    as_models,
+    check_sampling,
+    make,
+    make_adapter,
+    saved_for_dspy,
+    without_connection,
+)
 from meshnode.integrations.dspy.nearest import take_retrieval, with_nearest
 from meshnode.integrations.dspy.recording import (
     FailureCallback,
@@ -39,9 +46,9 @@ from meshnode.integrations.dspy.settings import read as read_settings
 from meshnode.integrations.dspy.structure import classes_of, held_models, named_predictors
 from meshnode.integrations.dspy_metering import why_unmetered
 from meshnode.integrations.dspy_provider import PREFIX, SETTING, metering_node
-from meshnode.integrations.dspy_requests import OBSERVER_SETTING
+from meshnode.integrations.dspy_requests import OBSERVER_SETTING, redirected
 from meshnode.integrations.dspy_upstream import is_mesh_model
-from meshnode.optimization.demos.dspy_state import predictors_in
+from meshnode.optimization.dspy_state import predictors_in
 from meshnode.optimization.reflective import INSTRUCTIONS_HERE, RECORDS_HERE, Messages
 from meshnode.programs.adapters import Predictor, is_worker_process
 from meshnode.programs.app import App
@@ -151,16 +158,20 @@ class ServedProgram:
         return [plain(dict(demo)) for one in named_predictors(self._module).values() for demo in one.demos]
 
     def find_saved_state(self) -> dict[str, Any] | None:
-        """Return what the program's `save` would write, without its demos and its models' connections."""
+        """Return what the program's `save` would write, without its models' connections."""
         try:
             saved = dict(plain(self._module.dump_state()))
         except Exception:  # a program's own `dump_state` may raise anything
             return None
         for part in predictors_in(saved).values():
-            part["demos"] = []
             if part.get("lm"):
-                part["lm"] = {name: value for name, value in part["lm"].items() if name in SAVED_MODEL_KEYS}
+                part["lm"] = without_connection(part["lm"])
         return {**saved, "metadata": {"dependency_versions": {"dspy": dspy.__version__}}}
+
+    def find_saved_models(self, model: str) -> dict[str, dict[str, Any]]:
+        """Return the LM that each predictor calls if its requests go to this mesh model; none for an empty name."""
+        default, predictors = self._default_model(), named_predictors(self._module) if model else {}
+        return {name: saved_for_dspy(redirected(one.lm or default, model)) for name, one in predictors.items()}
 
     def find_predictors(self) -> list[Predictor]:
         """Describe the predictors, for the checks and estimates that precede an optimization."""

@@ -19,7 +19,6 @@ Two or three nodes hold the same round with f = 0, which tolerates crashes only.
     journal           write-ahead log of signed messages, for resuming after a restart
     weights           shared variables that weight quality, diversity and cost
     progress          progress events
-    dspy_state        the demos as DSPy's `load` reads them
     result            the selection and its proof, which can be verified offline
 
 The decision logic is in `consensus.selection`, `consensus.bft` and `consensus.machines.rounds`. docs/demos.md explains

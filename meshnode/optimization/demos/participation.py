@@ -26,6 +26,7 @@ from meshnode.optimization.demos.shared_scoring import ScoreRuns
 from meshnode.optimization.demos.validator import Validator
 from meshnode.optimization.demos.vote_message import VoteMessage
 from meshnode.programs.tasks.result import TaskError
+from meshnode.recovery import Reason
 
 MAX_CONCURRENT_ROUNDS = 4
 REMEMBERED_ROUNDS = 10_000  # far more than the log retains
@@ -115,7 +116,8 @@ class Participation:
         runner, error, failure = validator.bench, validator.error, None
         if error is not None:
             run_id = error.run_id if isinstance(error, BudgetUsedUp) else ""
-            failure = TaskError(type(error).__name__, hide_in_text(str(error)), code=error.code, run_id=run_id)
+            code = error.reason if error.reason == Reason.NO_SIGNAL else error.code
+            failure = TaskError(type(error).__name__, hide_in_text(str(error)), code=code, run_id=run_id)
         progress = next((one for one in self._board.rounds() if one.round_id == validator.task.round_id), None)
         evaluations = runner.evaluations
         return ValidatorStatus(progress, len(evaluations.rows), evaluations.waiting, runner.is_cut_short, failure)

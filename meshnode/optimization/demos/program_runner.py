@@ -26,7 +26,6 @@ from meshnode.evaluation.results import Row
 from meshnode.evaluation.scheduler.node_tracker import Distributed
 from meshnode.mesh import Mesh
 from meshnode.optimization.demo_kinds import MAX_SET_BYTES, fitting
-from meshnode.optimization.demos.dspy_state import AUGMENTED, BARE, CODED
 from meshnode.optimization.demos.estimate import search_budget
 from meshnode.optimization.demos.provenance import demo_json, encode_demo
 from meshnode.optimization.demos.round_data import RoundData
@@ -34,6 +33,8 @@ from meshnode.optimization.demos.round_evaluations import Call, RoundEvaluations
 from meshnode.optimization.demos.round_spec import BOOTSTRAP, BOOTSTRAPPED, SCORED, THRESHOLD, TRACED, RoundSpec
 from meshnode.optimization.demos.sequence_search import Outcome, Run, SequenceSearch
 from meshnode.optimization.demos.trace import LABELED, trace_of
+from meshnode.optimization.dspy_state import AUGMENTED, BARE, CODED
+from meshnode.optimization.no_signal import no_signal_error
 from meshnode.optimization.score_scale import demo_threshold
 from meshnode.programs.tasks.result import TaskError
 
@@ -118,14 +119,17 @@ class CandidateRunner:
     async def rank(
         self, merged: Sequence[Merged], chooser: Chooser, until: float, nodes: int = 1, scorer: Scorer | None = None
     ) -> tuple[Ranked, ...]:
-        """Search until loop time `until`, and return the best sequences. Raises MeshError if none has a score.
+        """Search until loop time `until`, and return the best sequences. Raises MeshError if all fail or score 0.
 
         scorer: makes the runs on so many nodes; by default this node makes them all.
         """
         data, budget = self.data, search_budget(self.data.size, nodes, self._task.runs)
         if not (groups := await asyncio.to_thread(data.groups_of, merged)):
             raise InvalidInput("no example can be a demo; shorten the examples, and upgrade all nodes")
-        search = SequenceSearch(chooser, groups, data.k, len(data.scored), budget, self._task.seed)
+        has_success = any(one.trace != LABELED for one in merged)
+        search = SequenceSearch(
+            chooser, groups, data.k, len(data.scored), budget, self._task.seed, has_success=has_success
+        )
 
         def record(run: Run, outcome: Outcome) -> None:
             search.outcomes[run] = outcome
@@ -135,10 +139,14 @@ class CandidateRunner:
             self.is_cut_short = not await finishes((scorer or self._score_here)(merged, runs, record), until)
             if not search.outcomes:
                 raise MeshTimeout("no scoring run finished before the deadline; raise it, or give none")
-            if all(outcome is None for outcome in search.outcomes.values()):
-                raise self._failure(next((row.error for row in reversed(self.evaluations.rows.values())), None))
+            if set(search.outcomes.values()) == {None} and not search.is_sampling:
+                break
+        if set(search.outcomes.values()) == {None}:
+            raise self._failure(next((row.error for row in reversed(self.evaluations.rows.values())), None))
         if self.is_cut_short:
             self.close()
+        elif search.lacks_signal:
+            raise no_signal_error(search.zeros, *self.evaluations.last_zero)
         self.advanced(1.0)
         return search.ranking()
 

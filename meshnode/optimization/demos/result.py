@@ -33,6 +33,7 @@ class Selection(msgspec.Struct, frozen=True, kw_only=True):
     held_out: the scores with and without the demos on examples that the search never saw; None if there were too few.
     run: the id of the stored run. spent: on models; None without a request, or if a session or job paid.
     dspy_state: a DSPy program's state with these demos, for its `load_state`. hosts: the proposers' names, by node id.
+    base: the state to which the demos were added. inputs: the fields that the program takes.
     """
 
     demos: list[dict[str, Any]]
@@ -51,6 +52,8 @@ class Selection(msgspec.Struct, frozen=True, kw_only=True):
     spent: Spent | None = None
     dspy_state: dict[str, Any] | None = None
     hosts: dict[str, str] = {}
+    base: dict[str, Any] = {}
+    inputs: list[str] = []
 
     @property
     def score(self) -> float:

@@ -43,6 +43,7 @@ class RoundEvaluations:
     """Evaluates examples that each have their own state.
 
     rows: the finished ones by key, also those of the selection's earlier rounds. waiting: why the others are slow.
+    last_zero: the latest example that has scored 0, and its prediction.
     """
 
     def __init__(self, mesh: Mesh, spec: RoundSpec, distributed: Distributed = False) -> None:
@@ -51,6 +52,7 @@ class RoundEvaluations:
         self.base: dict[str, Any] = msgspec.json.decode(state or b"{}")
         self.rows: dict[bytes, Row] = {}
         self.waiting = ""
+        self.last_zero: tuple[Mapping[str, Any], Any] = {}, None
         self.settings = Settings(
             metric=spec.metric,
             model=model or None,
@@ -76,10 +78,15 @@ class RoundEvaluations:
             return
         spec, rows, settings = self._spec, self.rows, replace(self.settings, **changes)
 
+        def note_zero(row: Row) -> None:
+            if row.error is None and not row.score and settings.metric == spec.metric:
+                self.last_zero = missing[row.index].example, row.prediction
+
         class Journal(UnsavedJournal):  # unlike `on_row`, it also gets the rows that are ahead of a slow one
             def add(self, row: Row, digest: bytes, written: Written) -> None:
                 prediction = row.prediction if settings.keep_results else None
                 rows[missing[row.index].key] = Row(row.index, row.score, prediction, row.error)
+                note_zero(row)
                 super().add(row, digest, written)
 
         class Batch(Evaluation):

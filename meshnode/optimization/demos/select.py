@@ -113,7 +113,8 @@ class Demos:
         """Choose k demos for a program from a training set.
 
         If the mesh cannot decide, this node selects alone, and the result's `decided` is "local". Cancellation stops
-        the runs on all nodes. Raises RemoteError if every run of the program fails, and otherwise as `evaluate` does.
+        the runs on all nodes. Raises RemoteError if every run of the program fails, MeshError if all score 0, and
+        otherwise as `evaluate` does.
 
         train: examples or the path of a data file, as for `evaluate`.
         weights: of quality, diversity and cost; None uses the shared variables.

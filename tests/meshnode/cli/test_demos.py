@@ -89,3 +89,10 @@ def test_promoting_the_file_of_a_worse_selection_warns(tmp_path, monkeypatch):
     monkeypatch.setattr(promotion, "post", lambda *_, **__: {})
     done = CliRunner().invoke(promotion.promote, ["qa", str(out), "--json"])
     assert (done.exit_code, "worse than its base" in done.stderr) == (0, True), done.output
+
+
+def test_a_demo_is_shown_with_its_inputs_first_and_without_the_mark_of_dspy(tmp_path, monkeypatch):
+    result = ALONE | {"demos": [{"answer": "b", "augmented": True, "question": "a"}], "inputs": ["question"]}
+    (data := tmp_path / "dev.jsonl").write_text('{"question": "abc", "answer": "ABC"}\n')
+    monkeypatch.setattr("meshnode.cli.optimize.demos.post_for_lines", lambda *_, **__: [{"result": result}])
+    assert '{"question": "a", "answer": "b"}' in CliRunner().invoke(select, ["qa", str(data)]).stdout

@@ -253,3 +253,19 @@ def test_labeled_demos_that_no_prompt_would_show_are_not_tried(router):
     data = [dspy.Example(ticket=one.ticket, desk=one.team).with_inputs("ticket") for one in tickets(0, 80)]
     optimizer = Optimize(lambda example, prediction: example.desk == prediction.desk, retrieve=True, max_trials=2)
     assert [one["note"] for one in optimizer.compile(Indirect(), trainset=data).report.trials] == ["base", "teacher"]
+
+
+@pytest.mark.parametrize(("writer", "most"), [(None, 300), ("writer", 400)])
+def test_a_metric_that_is_always_0_stops_the_search_with_the_scripts_own_example(router, writer, most):
+    scores = []
+
+    def mistaken(example, prediction):
+        scores.append(example.team == prediction)
+        return scores[-1]
+
+    optimizer = Optimize(mistaken, reflection_lm=writer and router.lm(writer))
+    with pytest.raises(
+        MeshError, match=r'\{"ticket": "[^"]+", "team": "team\d"\} got the prediction \{"team": "\w+"\}'
+    ):
+        optimizer.compile(dspy.Predict("ticket -> team"), trainset=tickets(0, 120))
+    assert len(scores) < most
