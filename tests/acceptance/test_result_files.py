@@ -12,9 +12,10 @@ from pathlib import Path
 import pytest
 
 from meshnode.optimization.data_split import Inputs, take_test
-from tests.e2e.conftest import Cluster
+from tests.e2e.conftest import Cluster, get
 from tests.meshnode.integrations.dspy.model import Model
 from tests.support.commands import COMMANDS
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.timeout(600), pytest.mark.xdist_group("result files")]
 
@@ -106,9 +107,9 @@ class Project:
         base["predict"]["demos"] = []
         (folder / "start.json").write_text(json.dumps(base))
 
-    def command(self, line):
+    def command(self, line, check=True):
         done = COMMANDS.run(*line.split(), "--node", "a", env=self.environment, cwd=self.folder, timeout_s=300)
-        assert done.returncode == 0, done.stderr
+        assert done.returncode == 0 or not check, done.stderr
         return done
 
     def script(self, kind, *request):
@@ -176,3 +177,35 @@ def test_a_result_sends_what_was_scored(project, producer, consumer):
         assert f'program.load("{file}")' in messages
     project.consume(consumer, program, file)
     assert set(project.vendor.requests) == scored
+
+
+def test_a_connected_script_calls_the_chosen_model_through_the_mesh(project):
+    _, scored = project.produce("beam")
+    lines = f"""
+import meshnode, meshnode.dspy
+with meshnode.connect({project.node.seed!r}):
+    loaded = meshnode.dspy.load(program, "beam.json")
+    assert loaded.predict.lm.model == "mesh/gpt-4o"
+    prediction = loaded(question={TEST[0]["question"]!r})
+program = lambda question: prediction
+"""
+    project.script("meshnode", "consume", "thinks", lines)
+    assert set(project.vendor.requests) == scored
+
+
+def test_a_paused_optimization_writes_a_file_for_dspy(project):
+    project.vendor.needs = ["demos"]
+    line = SEARCH.format("thinks") + "--max-trials 999 --rate 50 --checkpoint-every 1 --detach --json"
+    run = json.loads(project.command(line).stdout)["run"]
+    wait_until(lambda: get(project.node.http, f"/detached-runs/{run}")["done"] > 1, "a second trial")
+    project.command(f"runs pause {run}")
+    assert 'program.load("paused.json")' in project.command(f"runs wait {run} --out paused.json", check=False).stderr
+    assert project.script("plain", "consume", "thinks", 'program.load("paused.json")') == TEST[0]["answer"]
+
+
+def test_the_terminal_and_the_dashboard_show_the_inputs_of_a_demo_first(project):
+    project.vendor.needs = ["demos"]
+    printed = project.command("demos select bare data.json -k 2").stdout
+    assert ('{"question": ' in printed, "augmented" in printed) == (True, False)
+    run = re.search(r"^run +(\S+)", printed, re.MULTILINE)[1]
+    assert list(map(list, get(project.node.http, f"/data/runs/{run}")["demos"])) == [["question", "answer"]] * 2

@@ -172,7 +172,7 @@ async def test_commands(nodes, tmp_path, monkeypatch):
         ):
             version = (await run(f"promote qa {source} --json")).json["version"]
             assert await answer_at(a) == (word, version)
-        assert "not 'plain'" in (await run("promote plain last")).error
+        assert "not 'plain'" in (await run("promote plain last")).err
         assert (await run("promote qa --rollback")).out == "qa runs version 2: optimized.json\n"
         assert (await run("promote qa --history")).out.count("optimized.json") == 2
         assert (await run("run qa --input {}")).json["version"] == 2
