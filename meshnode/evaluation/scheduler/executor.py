@@ -282,7 +282,8 @@ class PlanExecutor:
         if response.is_paid:
             self._plan.may_hedge = False
         if host_failure is None:
-            return self._plan.answered(send.call, seconds, response.in_line, response.seconds)
+            is_typical = response.error is None and not (response.observed is not None and response.observed.cached)
+            return self._plan.answered(send.call, seconds, response.in_line, response.seconds, is_typical=is_typical)
         return self._plan.failed_on_host(
             send.call, place=host_failure.place, pause_ticks=int(host_failure.pause_s / self._tick_s)
         )

@@ -180,15 +180,21 @@ class Plan:
             effects += [Cancel(call), *self._lost(example, name, reason)]
         return effects + self._assign()
 
-    def answered(self, call: int, seconds: float, in_line: int = 1, ran_s: float = 0.0) -> list[Effect]:
-        """Handle a reply after `seconds`. in_line, ran_s: its queue position and run time, from `TaskReply`."""
+    def answered(
+        self, call: int, seconds: float, in_line: int = 1, ran_s: float = 0.0, *, is_typical: bool = True
+    ) -> list[Effect]:
+        """Handle a reply after `seconds`. in_line, ran_s: its queue position and run time, from `TaskReply`.
+
+        is_typical: its duration says when other calls are late. That of a rejected or cached request does not.
+        """
         if (held := self._ended(call)) is None:
             return []
         example, node = held.example, held.node
         node.answered(seconds, in_line, ran_s, queued=held.queued)
         self._good.add(node.name)
         self._refresh(node)
-        self._durations.append(seconds)
+        if is_typical:
+            self._durations.append(seconds)
         cancelled = self._drop_calls(example) if example.calls else ()
         return [*cancelled, Count(call, example.index, node.name), *self._assign()]
 

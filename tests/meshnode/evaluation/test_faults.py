@@ -9,7 +9,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from meshnode.core.serialization import unpack
+from meshnode.core.serialization import pack, unpack
 from meshnode.errors import (
     AppError,
     MeshTimeout,
@@ -25,6 +25,7 @@ from meshnode.evaluation.scheduler import node_tracker
 from meshnode.evaluation.scheduler.messages import RunTask, TaskReply
 from meshnode.evaluation.scheduler.plan import SchedulerLimits
 from meshnode.evaluation.single_call import run_program
+from meshnode.programs.tasks.result import Observed, TaskError
 from tests.meshnode.evaluation.mesh import MeshStandIn, Node, as_mesh, client, double, examples, mesh_of, until
 
 
@@ -333,3 +334,20 @@ async def test_nodes_with_the_same_name_are_distinguished() -> None:
     result = await evaluate(as_mesh(mesh), "qa", examples(60))
     assert set(result.nodes) == {"n0", f"n0 ({twin.node_id[:6]})"}
     assert sum(result.nodes.values()) == 60
+
+
+@pytest.mark.parametrize(
+    "quick", [TaskReply(error=TaskError("ValueError", "rejected")), TaskReply(pack({}), observed=Observed(cached=True))]
+)
+async def test_rejected_and_cached_rows_do_not_make_the_others_look_late(quick: TaskReply) -> None:
+    mesh, nodes = mesh_of(2, double, slots=32)
+
+    async def answer(task: RunTask) -> TaskReply:
+        if unpack(task.example)["n"] < 8:
+            return quick
+        await asyncio.sleep(1)
+        return TaskReply(pack({}), is_paid=True)
+
+    for node in nodes:
+        node.answer = answer
+    assert (await evaluate(as_mesh(mesh), "qa", examples(12))).hedges == 0
