@@ -93,7 +93,7 @@ class Arm:
         """Run an optimization, and return the requests of its candidates. The base trial is not measured."""
         preamble = text(rng, 200)
         instructions = [preamble + text(rng, 2800) for _ in range(100 * candidates)]  # so that few are drawn twice
-        examples = [{"question": text(rng, 60), "answer": ""} for _ in range(prefix_cache.REQUESTS // candidates)]
+        examples = [{"question": text(rng, 60), "answer": "done"} for _ in range(prefix_cache.REQUESTS // candidates)]
         await client.optimize(
             "few_shot",
             examples,

@@ -143,7 +143,7 @@ class Optimizer:
         self._reserve = Reserve(self._run_id, request.budget_usd or current_run().budget_usd)
         self._job: JobBudget | None = None  # set if its budget has required a sample
         self._may_try_larger = True
-        self._signal = SignalCheck(self._space, request, self._runner, self._require_funds)
+        self._signal = SignalCheck(self._space, request, self._runner, self._can_afford)
         # No sample predicts other strategies: GEPA learns from feedback, even if all scores are 0.
         self._may_sample = type(self._strategy) in (RandomSearch, Bootstrap, Beam, Genetic, WithoutRepeats)
         self._by_state: dict[str, Trial] = {}
@@ -200,6 +200,12 @@ class Optimizer:
         after = None if spent is None else replace(spent, usd=spent.usd + usd)
         if not self._reserve.allows(rows + len(self._order), 0, after, prices, None, self._sample):
             raise self._reserve.error()
+
+    def _can_afford(self, rows: int) -> bool:
+        """Return whether the budget covers these rows and a further trial, at the best trial's price."""
+        sample = self._sample._replace(test=self._sample.test or 1)  # the reserve allows anything if it is empty
+        prices = [] if self._best_rows is None else [self._best_rows]
+        return self._reserve.allows(rows + len(self._order), 0, self._runner.counted, prices, None, sample)
 
     def _is_own(self, error: BudgetUsedUp) -> bool:
         """Whether the run's own budget ended it, and there is a result."""

@@ -25,7 +25,7 @@ from meshnode.optimization.trial_runner import TrialRunner
 class SignalCheck:
     """The checks of one optimization. They raise MeshError if it has no signal, and otherwise as `evaluate` does.
 
-    require_funds(rows, usd): raises BudgetUsedUp unless the budget allows a further trial after these.
+    can_afford: whether the budget covers so many further runs.
     """
 
     def __init__(
@@ -33,9 +33,9 @@ class SignalCheck:
         space: Space,
         request: OptimizationRequest,
         runner: TrialRunner,
-        require_funds: Callable[[int, float], None],
+        can_afford: Callable[[int], bool],
     ) -> None:
-        self._space, self._request, self._runner, self._require_funds = space, request, runner, require_funds
+        self._space, self._request, self._runner, self._can_afford = space, request, runner, can_afford
 
     def is_missing(self, trials: Collection[Trial]) -> bool:
         """Return whether these trials have no success. With a negative target, 0 is a good score."""
@@ -69,14 +69,13 @@ class SignalCheck:
                 evaluation = await self._runner.open(None, state, self._space.examples)
                 entrants.append((state, evaluation))
             scored: list[tuple[State, int, float]] = []
-            for step in sample_steps(len(entrants), len(order)):
+            steps = list(sample_steps(len(entrants), len(order)))
+            for number, step in enumerate(steps):
                 batches = defaultdict(list)
                 for entrant, position in (one for one in step if one[0] not in unbuilt):
                     batches[entrant].append(order[position])
-                try:
-                    self._require_funds(len(step), 0.0)
-                except BudgetUsedUp:  # the race makes the most of what is left
-                    return
+                if not self._can_afford(sum(map(len, steps[number:]))):
+                    return  # a part of the sample decides nothing, and would leave no trial finished
                 await run_all([partial(run, *one) for one in batches.items()], lanes)
                 rows = ((entrants[one][0], entrants[one][1].rows.get(at)) for one in batches for at in batches[one])
                 scored += [(state, row.index, row.score) for state, row in rows if row and row.error is None]

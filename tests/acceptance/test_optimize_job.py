@@ -20,6 +20,11 @@ train = [dspy.Example(ticket=f"No. {n}", answer=("billing", "sales")[n % 2]).wit
 """
 
 
+def with_signal(script):
+    """Reward a letter in the mock model's clue. It never gets a label right, which would stop the search."""
+    return script.replace("dspy.evaluate.answer_exact_match", "lambda _, prediction: 'a' in prediction.answer[14:26]")
+
+
 async def test_a_killed_search_pays_only_for_requests_in_flight(vendor_job):  # noqa: F811
     async def respond(request, write):
         await asyncio.sleep(random.random() * 0.02)
@@ -29,7 +34,7 @@ async def test_a_killed_search_pays_only_for_requests_in_flight(vendor_job):  # 
     [end] = readme_blocks("Optimizing the script")
     options = "exact_match, reflection_lm=dspy.LM('openai/gpt-4o'), max_trials=5)"
     end = end.replace("exact_match)", options).replace("[:60]", "[2:]").replace("[60:]", "[:2]")
-    script, server = start + MORE_TICKETS + end, vendor_job.server
+    script, server = start + MORE_TICKETS + with_signal(end), vendor_job.server
     server.answer_by(respond)
     async with vendor_job.attempt() as gateway:
         process = await vendor_job.python(gateway, script)
