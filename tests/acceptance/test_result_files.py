@@ -37,7 +37,7 @@ PRODUCERS = {
     "genetic": ("taught", SEARCH + "--strategy genetic --demos 0 --instructions better.txt", "demos instructions"),
     "gepa": ("thinks", SEARCH + "--strategy gepa --reflection-model gpt-4o", "instructions"),
     "nearest": ("bare", SEARCH + "--retrieve --model gpt-4o", "nearest model"),
-    "base": ("thinks", SEARCH + "--base start.json", "demos instructions"),
+    "base": ("thinks", SEARCH + "--base start.json", "demos instructions model"),
     "base_nearest": ("thinks", SEARCH + "--base start.json --retrieve", "nearest instructions"),
     "frozen_model": ("frozen", SEARCH + "--model gpt-4o", "demos model"),
     "detached": ("bare", SEARCH + f"{MODELS} --detach", "demos model"),
@@ -102,7 +102,7 @@ class Project:
         flags = ("--provider", "openai", "--workers", "1", "--token-file", str(folder / "token"))
         self.node = cluster.start("a", app=APP, arguments=flags)
         self.produced = {}
-        self.script("meshnode", "produce", "thinks", "save", "start.json")
+        self.script("meshnode", "produce", "thinks", "save_model", "start.json")
         base = json.loads((folder / "start.json").read_text())
         base["predict"]["demos"] = []
         (folder / "start.json").write_text(json.dumps(base))
@@ -195,7 +195,8 @@ program = lambda question: prediction
 
 def test_a_paused_optimization_writes_a_file_for_dspy(project):
     project.vendor.needs = ["demos"]
-    line = SEARCH.format("thinks") + "--max-trials 999 --rate 50 --checkpoint-every 1 --detach --json"
+    line = SEARCH.format("thinks") + "--max-trials 999 --rate 50 --checkpoint-every 1 --detach --json --base "
+    line += project.write("empty", {})
     run = json.loads(project.command(line).stdout)["run"]
     wait_until(lambda: get(project.node.http, f"/detached-runs/{run}")["done"] > 1, "a second trial")
     project.command(f"runs pause {run}")

@@ -31,6 +31,8 @@ _CLASS_KEY, _DSPY_CLASS = "_dspy_lm_class", "dspy.clients.lm.LM"
 _NOT_SETTINGS = {*_SAVED_ATTRIBUTES, _CLASS_KEY, "finetuning_model", "launch_kwargs", "train_kwargs", *CONNECTION} - {
     "api_key"
 }
+#: The attribute of a mesh model that stands in for a saved one. It holds the name under which to save it again.
+SAVED_NAME = "_mesh_saved_name"
 _CHAT_TYPES = {"chat", "auto"}
 _ADAPTERS = {kind.__name__: kind for kind in (dspy.ChatAdapter, dspy.JSONAdapter, dspy.XMLAdapter)}
 
@@ -88,7 +90,9 @@ def from_saved(saved: Mapping[str, Any], known: Sequence[Any]) -> Any:
         return make({"model": name, "type": model_type, "cache": cache, "kwargs": settings}, known)
     if model_type not in (*_CHAT_TYPES, "responses") or (on_mesh := _mesh_name(name)) is None:
         raise InvalidInput(f"the saved model {name[:80]!r} is not available; add it to @app.lm or to the mesh")
-    return dspy.LM(on_mesh, model_type=model_type, cache=bool(cache), num_retries=0, **check_sampling(settings))
+    lm = dspy.LM(on_mesh, model_type=model_type, cache=bool(cache), num_retries=0, **check_sampling(settings))
+    setattr(lm, SAVED_NAME, name)
+    return lm
 
 
 def _mesh_name(name: str) -> str | None:

@@ -27,6 +27,7 @@ from meshnode.integrations.dspy.cache_setup import share_in_worker
 from meshnode.integrations.dspy.callback_events import EventRecorder
 from meshnode.integrations.dspy.codec import NotSerializable, decode
 from meshnode.integrations.dspy.lm_serialization import (
+    SAVED_NAME,
     as_models,
     check_sampling,
     make,
@@ -163,9 +164,12 @@ class ServedProgram:
             saved = dict(plain(self._module.dump_state()))
         except Exception:  # a program's own `dump_state` may raise anything
             return None
-        for part in predictors_in(saved).values():
+        predictors = named_predictors(self._module)
+        for name, part in predictors_in(saved).items():
             if part.get("lm"):
                 part["lm"] = without_connection(part["lm"])
+                if name in predictors and (model := getattr(predictors[name].lm, SAVED_NAME, None)):
+                    part["lm"]["model"] = model
         return {**saved, "metadata": {"dependency_versions": {"dspy": dspy.__version__}}}
 
     def find_saved_models(self, model: str) -> dict[str, dict[str, Any]]:
