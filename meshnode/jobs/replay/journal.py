@@ -97,6 +97,13 @@ class Journal:
         """Return the indexes of the earlier attempts' first rows that nobody has claimed."""
         return [index for index in nsmallest(limit, self._unclaimed) if index < self.first_new_index]
 
+    async def sample(self, count: int) -> list[Finished]:
+        """Return some unclaimed rows from all over the run. Unlike `read`, it leaves the read-ahead alone."""
+        if not (indexes := self.unused(len(self))):
+            return []
+        indexes = indexes[:: len(indexes) // count + 1]
+        return await self._attempt.store.call(lambda store: store.load_rows(self._attempt.run_id, indexes))
+
     async def read(self, index: int) -> Finished:
         """Return a row. Concurrent reads share a query. Raises MeshError."""
         if index in self._ahead:

@@ -74,8 +74,7 @@ class Matcher:
     async def _recorded_bases(self) -> set[str]:
         async with self._sampling:
             if self._bases is None:
-                unused = self._journal.unused(self._journal.first_new_index)
-                rows = await asyncio.gather(*map(self._journal.read, unused[:: len(unused) // COMPARED_AT_ONCE + 1]))
+                rows = await self._journal.sample(COMPARED_AT_ONCE)
                 self._bases = {base_of(self._codec.decode(row).server) for row in rows}
         return self._bases
 
