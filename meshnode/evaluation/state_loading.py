@@ -7,6 +7,7 @@ without the keys that were added for DSPy.
 
 from __future__ import annotations
 
+import hashlib
 import os
 from collections.abc import Mapping
 from pathlib import Path
@@ -18,7 +19,7 @@ from consensus.selection.agreement import Proof, check_proof
 from consensus.selection.candidates import fields_of
 from meshnode.core.decode_errors import UNDECODABLE
 from meshnode.core.node_identity import verify
-from meshnode.core.text.json_text import from_json, to_json
+from meshnode.core.text.json_text import from_json, to_common_json, to_json
 from meshnode.core.text.text_files import decode, path_of
 from meshnode.errors import InvalidInput
 from meshnode.programs.adapters import adapter_for
@@ -34,12 +35,13 @@ class FileNotes(msgspec.Struct, frozen=True):
     """The part of a result file's metadata that its state is read by.
 
     added: the keys that are only for DSPy. base: the state's keys that the file lacks, or has in DSPy's form.
-    models: each predictor's LM for the state's mesh model, as DSPy saves it.
+    models: each predictor's LM for the state's mesh model, as DSPy saves it. digests: see `prompt_digests`.
     """
 
     added: list[str] = []
     base: dict[str, Any] = {}
     models: dict[str, dict[str, Any]] = {}
+    digests: tuple[str, str] | None = None
 
 
 def state_as_json(given: Any) -> bytes:
@@ -49,11 +51,31 @@ def state_as_json(given: Any) -> bytes:
         return data
     content = _object(data, "the state")
     if _is_selection(content):
-        base = (_notes_in(content, SELECTION) or _notes(content)).base
-        return to_json({**base, "demos": _selected_demos(content, data)})
-    if (notes := _notes_in(content, OPTIMIZATION)) is not None:
-        return to_json({name: value for name, value in content.items() if name not in notes.added} | notes.base)
-    return data
+        notes = _notes_in(content, SELECTION) or _notes(content)
+        state = {**notes.base, "demos": _selected_demos(content, data)}
+    elif (found := _notes_in(content, OPTIMIZATION)) is not None:
+        notes = found
+        state = {name: value for name, value in content.items() if name not in notes.added} | notes.base
+    else:
+        return data
+    own, for_dspy = prompt_digests(content, state)
+    if notes.digests is not None and notes.digests[0] == own and notes.digests[1] != for_dspy:
+        raise InvalidInput(
+            "only the part of the state that DSPy reads has been edited; load it in DSPy, and give the file that "
+            "`program.save` then writes"
+        )
+    return to_json(state)
+
+
+def prompt_digests(content: Mapping[str, Any], state: Mapping[str, Any]) -> tuple[str, str]:
+    """Hash the instructions and demos that meshnode reads from a file, and those that DSPy reads."""
+    parts = {name: one for name, one in {**content, "": content}.items() if isinstance(one, Mapping)}
+    for_dspy = {name: [one["signature"], one.get("demos")] for name, one in parts.items() if "signature" in one}
+    own, other = (
+        hashlib.sha256(to_common_json(one, repr, order="sorted")).hexdigest()[:16]
+        for one in ([state.get("instructions"), state.get("demos")], for_dspy)
+    )
+    return own, other
 
 
 def state_as_object(given: Any) -> Mapping[str, Any]:

@@ -21,7 +21,7 @@ _NOT_FOR_DSPY = {"metadata": {"dependency_versions": {"load this file with meshn
 
 def write_state(state: dict[str, Any], out: Path | None, saved_program: Mapping[str, Any] | None = None) -> None:
     """Write an optimization's state, if there is a file. saved_program: the JSON of a `SavedProgram`."""
-    from meshnode.evaluation.state_loading import OPTIMIZATION
+    from meshnode.evaluation.state_loading import OPTIMIZATION, prompt_digests
     from meshnode.optimization.dspy_state import SavedProgram, for_dspy
     from meshnode.programs.state_validation import MODEL
 
@@ -39,6 +39,7 @@ def write_state(state: dict[str, Any], out: Path | None, saved_program: Mapping[
             name: state[name] for name in keys if name in state and (name == "metadata" or state[name] != keys[name])
         },
         "models": saved.models.get(state.get(MODEL, ""), {}),
+        "digests": prompt_digests({**state, **keys}, state),
     }
     loadable = write_file(out, {**state, **keys}, dspy_state, {OPTIMIZATION: notes}, indent=2)
     print_loading(out, loadable, dspy_state, state)

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 def write_selection(found: dict[str, Any], out: Path) -> Path | None:
     """Write a `Selection`, given as its JSON. Return the file that DSPy can load, if any. Raises MeshError."""
-    from meshnode.evaluation.state_loading import SELECTION
+    from meshnode.evaluation.state_loading import SELECTION, prompt_digests
     from meshnode.optimization.dspy_state import predictors_in
 
     content, state = {"demos": found["demos"], **(found["proof"] or {})}, found.get("dspy_state") or {}
@@ -29,6 +29,7 @@ def write_selection(found: dict[str, Any], out: Path) -> Path | None:
     about["has_dspy_file"] = needs_dspy_file(out, content, state)
     if base := found.get("base"):
         about |= {"base": base, "models": {name: one["lm"] for name, one in predictors_in(state).items() if one["lm"]}}
+    about["digests"] = prompt_digests(content, {**(base or {}), "demos": found["demos"]})
     is_plain_state = not (state or found["proof"] or base)
     return write_file(out, content, state, {} if is_plain_state else {SELECTION: about})
 

@@ -13,7 +13,7 @@ from meshnode.errors import InvalidInput
 from meshnode.evaluation.state_loading import state_as_object
 from meshnode.integrations.dspy.report import loading_advice
 from meshnode.integrations.dspy.worker import ServedProgram
-from meshnode.optimization.dspy_state import SavedProgram
+from meshnode.optimization.dspy_state import SavedProgram, predictors_in
 from meshnode.optimization.results import best_state
 from meshnode.optimization.search_space import Candidate, Trial
 from tests.acceptance.result_programs import PROGRAMS
@@ -129,3 +129,12 @@ def test_the_file_of_another_program_is_refused(tmp_path):
     thinks().save(tmp_path / "other.json")
     with pytest.raises(InvalidInput, match="load it into the program that it was written for"):
         load(PROGRAMS["two"](), tmp_path / "other.json")
+
+
+@pytest.mark.parametrize("name", ["bare", "thinks"])
+def test_an_edit_that_meshnode_would_ignore_is_rejected(tmp_path, name):
+    content = json.loads(write(STATE, tmp_path / "best.json", PROGRAMS[name]()).read_text())
+    next(iter(predictors_in(content).values()))["signature"]["instructions"] = "Shout it."
+    with pytest.raises(InvalidInput, match="only the part of the state that DSPy reads"):
+        state_as_object(content)
+    assert state_as_object(content | {"instructions": "Shout it."})["instructions"] == "Shout it."
