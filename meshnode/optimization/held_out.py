@@ -96,6 +96,7 @@ def measure(
         difference_interval=(comparison.low, comparison.high),
         established=comparison.beyond_chance and comparison.difference > 0,
         failed=sum(best[index].error is not None for index in paired),
+        cached=sum(best[index].cached for index in paired),
     )
 
 

@@ -616,6 +616,7 @@ class Optimizer:
             complete=self._budget_error is None,
             spent=self._runner.spent,
             mixed=self._runner.mixed(),
+            cached=self._runner.cached,
             warnings=sorted(self._runner.warnings),
             held_out=self._held_out,
             target=self._space.target,

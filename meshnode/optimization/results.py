@@ -21,7 +21,8 @@ class HeldOut(msgspec.Struct, frozen=True, kw_only=True):
     """The scores of the best state and the base on test examples that the search never saw, in percentage points.
 
     interval, difference_interval: 95 % confidence intervals. difference: paired by example.
-    established: whether the best state is significantly better than the base.
+    established: whether the best state is significantly better than the base. failed, cached: its rows that failed, or
+    had a response from a cache.
     """
 
     examples: int
@@ -32,6 +33,7 @@ class HeldOut(msgspec.Struct, frozen=True, kw_only=True):
     difference_interval: tuple[float, float]
     established: bool
     failed: int = 0
+    cached: int = 0
 
 
 class TrialProgress(msgspec.Struct, frozen=True, kw_only=True):
@@ -54,7 +56,7 @@ class OptimizationResult(msgspec.Struct, frozen=True, kw_only=True):
     score, base_score: 100 * the mean on the scoring set, rounded to 2 places. Selection makes `score` optimistic.
     held_out: the unbiased scores; None without test examples.
     train, examples: the sizes of the demo source and the scoring set.
-    evaluated: program runs, excluding resumed ones.
+    evaluated: program runs, excluding resumed ones. cached: rows with a response from a cache.
     complete: False if it was stopped early, for example by its dollar budget.
     spent: on mesh models, by all trials; None if there was no request.
     run: the run id, if it was saved.
@@ -87,6 +89,7 @@ class OptimizationResult(msgspec.Struct, frozen=True, kw_only=True):
     meets_target: bool = False
     trade_offs: list[TradeOff] = []
     kinds: dict[str, TradeOff] = {}
+    cached: int = 0
 
     def to_json(self) -> dict[str, Any]:
         """Return the output of `meshnode optimize --json`, plus "saved_program" for a DSPy program.
@@ -123,6 +126,8 @@ class OptimizationResult(msgspec.Struct, frozen=True, kw_only=True):
             value["spent"] = self.spent.to_json()
         if failures := merge_failures(trial.failures for trial in self.trials):
             value["failures"] = failures
+        if self.cached:
+            value["cached"] = self.cached
         if self.mixed:
             value["mixed"] = self.mixed
         if self.warnings:

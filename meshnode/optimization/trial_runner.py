@@ -95,6 +95,7 @@ class TrialRunner:
         self._conditions = Conditions()
         self._open: dict[BatchedEvaluation, State | None] = {}  # None: it does not run the program
         self._evaluated = 0
+        self.cached = 0  # rows of closed evaluations that had a cached response
 
     def settings(self, state: State, seed: int) -> Settings:
         """Return the settings that evaluate a state. With one seed, concurrent states would pick the same nodes."""
@@ -156,6 +157,7 @@ class TrialRunner:
             return
         own = state.get("variables") or ()
         self._evaluated += evaluation.evaluated
+        self.cached += sum(row.cached for row in evaluation.rows.values())
         for _, row in sorted(evaluation.rows.items()):
             facts = (UNRECORDED,) if row.facts is None else row.facts
             self._conditions.add(one for one in facts if one[0] != "variables" or one[1] not in own)

@@ -18,6 +18,7 @@ def ask(make_lm):
 
 options = {"model_type": "chat"}
 app.program("mesh")(ask(lambda: dspy.LM("mesh/small", **options)))
+app.program("tunable")(lambda state=None: ask(lambda: dspy.LM("mesh/small", **options))())
 own = lambda: {"api_base": os.environ["_MESHNODE_MODELS_BASE"], "api_key": os.environ["_MESHNODE_MODELS_KEY"]}
 app.program("variables")(ask(lambda: dspy.LM("openai/small", **own(), **options)))  # as shipped code gets them
 app.program("direct")(ask(lambda: dspy.LM("openai/local", api_base=server.get(), api_key="none", **options)))
@@ -56,6 +57,7 @@ def servers():
 def test_no_cache_answers_for_an_earlier_model(servers, tmp_path):
     (tmp_path / "app.py").write_text(APP)
     (data := tmp_path / "data.jsonl").write_text('{"question": "a", "answer": ""}\n{"question": "b", "answer": ""}\n')
+    (test := tmp_path / "test.jsonl").write_text(data.read_text())
     (file := tmp_path / "models.toml").write_text(f'[models.small]\nbase = "{servers["old"]}"\n')
 
     def command(*arguments):
@@ -82,3 +84,8 @@ def test_no_cache_answers_for_an_earlier_model(servers, tmp_path):
                 assert evaluate(program) == ({f"{server} {model} None"}, 2), program
         assert "2 of 2 rows" in command("eval", "mesh", str(data), "--metric", "exact")
         assert "2 of 2 rows" in command("runs", "show", "last")
+        data.write_text("".join(f'{{"question": "{n}", "answer": "new 70b 1"}}\n' for n in range(4)))
+        search = ("optimize", "tunable", str(data), "--test", str(test), "--metric", "exact", "--max-trials", "1")
+        command(*search)
+        result = json.loads(command(*search, "--json"))
+        assert (result["cached"], result["held_out"]["cached"]) == (result["evaluated"], 2)

@@ -54,6 +54,7 @@ def report(result: dict[str, Any], out: Path | None, *, as_json: bool) -> None:
             "scored on": f"{result['examples']} examples",
             "demos from": f"{result['train']} examples",
             "program runs": result["evaluated"],
+            **({"cached": f"{result['cached']:,} rows"} if "cached" in result else {}),
             **failure_pairs(result),
             "time": f"{result['seconds']:.2f} s",
             **({"spent": format_spend(result["spent"])} if "spent" in result else {}),
@@ -71,7 +72,7 @@ def held_out_pairs(held_out: dict[str, Any] | None, best: int, base: str = "the 
         return {"improvement": "not established without a held-out score; give --test FILE" if best else NO_GAIN}
     details = [f"95 % interval {format_interval(held_out)}"] if held_out["interval"] else []
     details.append(f"{held_out['examples']} test examples")
-    details += [f"{held_out['failed']} failed"] if held_out["failed"] else []
+    details += [f"{held_out[name]} {name}" for name in ("failed", "cached") if held_out.get(name)]
     low, high = held_out["difference_interval"]
     verdict = "established" if held_out["established"] else "worse than the base" if high < 0 else "not established"
     difference = f"{held_out['difference']:+.2f} over {base.format(held_out['base_score'])}"

@@ -123,7 +123,8 @@ def meter_on(node: Any, monkeypatch: pytest.MonkeyPatch) -> list[Call]:
         return node.models.direct.admit(direct)
 
     submit = partial(asyncio.run_coroutine_threadsafe, loop=asyncio.get_running_loop())
-    monkeypatch.setattr(dspy_provider, "metering_node", lambda: NodeServices(submit, admit, node.models.upstream))
+    services = NodeServices(submit, admit, node.models.upstream, node.models.identity)
+    monkeypatch.setattr(dspy_provider, "metering_node", lambda: services)
     return admitted
 
 
