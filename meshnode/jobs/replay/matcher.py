@@ -130,6 +130,7 @@ class Matcher:
         yield key.exact
         if self._journal.has_legacy_rows:
             yield from key.legacy
+        yield from key.labeled
         if key.values and not self._is_exact:
             # Where only their codes tell requests apart, each code may stand for something that the server looks up.
             has_code = any(one.kind.startswith("code") for one in key.values)

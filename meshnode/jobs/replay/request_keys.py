@@ -34,6 +34,7 @@ _HINT = rb'(?:"cache_control":\{"type":"ephemeral"|"prompt_cache_breakpoint":\{"
 _CACHE_HINTS = re.compile(rb',%b|%b,|,\{"cachePoint":\{"type":"default"(?:,"ttl":"\w+")?\}\}' % (_HINT, _HINT))
 #: Claude Code's first system block, which has new ids each time, and Codex's labels on each input item.
 _BILLING_BLOCK = re.compile(rb'(?<="text":"x-anthropic-billing-header:)(?: \w+=[\w.-]*;)+')
+_BILLING_MARK = b"x-anthropic-billing-header:"
 _ITEM_LABELS = ("id", "internal_chat_message_metadata_passthrough")
 _REPEATABLE = re.compile(rb'"temperature":0(?:\.0)?[,}]|"(?:random_)?seed":\d')
 _MODEL_HEADER = re.compile(r"model|deployment|provider|variant|adapter|guardrail|target|virtual-key|config|beta")
@@ -92,6 +93,14 @@ class RequestKey:
         call, flags = self.call, () if self.server else (False, True)
         return [_hash(f"{call.form} {is_cached} {call.model!r} ", call.body) for is_cached in flags]
 
+    @cached_property
+    def labeled(self) -> list[bytes]:
+        """The hashes under which releases up to c9ffd42 recorded a request with an agent's labels."""
+        if b'"client_metadata"' not in self.call.body and _BILLING_MARK not in self.call.body:
+            return []
+        body = essential_body(self.call.body, with_labels=True)
+        return [_hash(self._target, body)]
+
     @property
     def is_sample(self) -> bool:
         """Whether its sender may expect another response each time."""
@@ -109,18 +118,22 @@ def lookups_of(digest: bytes) -> set[bytes]:
     return {first, masked + first[HASH_BYTES:]} if masked else {first}
 
 
-def essential_body(body: bytes) -> bytes:
-    """Return a request without the fields that cannot change its answer, and with uniform spacing and escapes."""
+def essential_body(body: bytes, *, with_labels: bool = False) -> bytes:
+    """Return a request without the fields that cannot change its answer, and with uniform spacing and escapes.
+
+    with_labels: keep the labels of coding agents, as releases up to c9ffd42 did.
+    """
+    ignored = IGNORED_FIELDS - {"client_metadata"} if with_labels else IGNORED_FIELDS
     try:
         request = msgspec.json.decode(body)
         if isinstance(request, dict):  # the order of nested keys, such as a schema's, does reach the model
-            if "client_metadata" in request and isinstance(request.get("input"), list):
+            if "client_metadata" in request and isinstance(request.get("input"), list) and not with_labels:
                 request["input"] = [_without_labels(item) for item in request["input"]]
-            request = {name: request[name] for name in sorted(request.keys() - IGNORED_FIELDS)}
+            request = {name: request[name] for name in sorted(request.keys() - ignored)}
         body = encode(request)
     except UNDECODABLE:
         return body
-    body = _BILLING_BLOCK.sub(b"", body) if b"x-anthropic-billing-header:" in body else body
+    body = _BILLING_BLOCK.sub(b"", body) if _BILLING_MARK in body and not with_labels else body
     return _CACHE_HINTS.sub(b"", body) if b"cache" in body else body
 
 

@@ -118,3 +118,10 @@ def test_the_billing_and_tracing_ids_of_coding_agents_are_ignored() -> None:
     for request in (of_claude_code, of_codex):
         first, relabeled, other = (essential_body(json.dumps(request(*one)).encode()) for one in ("ax", "bx", "ay"))
         assert first == relabeled != other
+
+
+def test_a_labeled_request_still_has_its_hash_of_the_last_release() -> None:
+    call = Call("m", "responses", b'{"client_metadata":{"team":"a"},"input":[{"id":"1","content":"hi"}]}')
+    assert [one.hex() for one in RequestKey(call, b"", "", lambda body: (body, [])).labeled] == [
+        "096e7d9ab9c3bd46784543fb7a57f0b284e14fdc4bd2ef24"
+    ]
