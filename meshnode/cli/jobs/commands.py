@@ -22,13 +22,14 @@ from meshnode.cli.common.output import print_status
 from meshnode.cli.connection.flags import mesh_options, no_mesh_option
 from meshnode.cli.connection.http_client import UPLOAD_S, get, post_lines
 from meshnode.cli.connection.mesh_connection import MeshConnection
-from meshnode.cli.jobs.output import OutdatedCopy, follow_log, print_local_log, wait_for_job
+from meshnode.cli.jobs.output import follow_log, print_local_log, wait_for_job
 from meshnode.cli.jobs.reuse import with_checked_reuse
 from meshnode.cli.jobs.sweeps import print_sweep, wait_for_sweep
 from meshnode.cli.runs.detached import notify_option, print_run_status
 from meshnode.cli.runs.lookup import NotOneRun, resolve
 from meshnode.cli.setup.node_log import print_node_log
 from meshnode.errors import AppError, InvalidInput, MeshError
+from meshnode.recovery import Reason
 
 if TYPE_CHECKING:
     from meshnode.core.config.secrets import ConfiguredSecrets
@@ -185,10 +186,8 @@ def logs(run: str | None, follow: bool, node: MeshConnection) -> None:
     except MeshError as error:
         try:
             print_local_log(run, node)  # a job that ran with --here
-        except OutdatedCopy:
-            raise
-        except MeshError:
-            raise error from None
+        except MeshError as local:
+            raise (local if local.reason == Reason.NO_COPY else error) from None
 
 
 def _package(

@@ -23,6 +23,7 @@ from meshnode.core.text.money import dollars, explain_unconfirmed, plus_unconfir
 from meshnode.core.text.terminal_escaping import visible
 from meshnode.errors import InvalidInput, MeshError, Unreachable
 from meshnode.jobs.receipt import economy_hint, receipt_pairs
+from meshnode.recovery import Reason
 
 if TYPE_CHECKING:
     from meshnode.jobs.reader import JobReader
@@ -85,10 +86,6 @@ def save_local_job(status: Mapping[str, Any], node: MeshConnection, out: Path, *
     finish_job(result | outcome, saved, "", as_json=as_json)
 
 
-class OutdatedCopy(InvalidInput):
-    """Another host has a newer copy of a job than this machine, or the only one."""
-
-
 def _read_local_job(run: str, node: MeshConnection, read: Callable[[JobReader], Awaitable[T]]) -> T:
     """Apply `read` to a job in this machine's run store. Raises InvalidInput if it has none, or an outdated one."""
     import asyncio
@@ -113,7 +110,8 @@ def _read_local_job(run: str, node: MeshConnection, read: Callable[[JobReader], 
         try:
             job = await store.call(find) if await store.may_have_copies() else None
             if newest and not (job and await is_current(store, job, newest["fence"])):
-                raise OutdatedCopy(f"the newest copy of job {run} is on {newest['node']}; run this command there")
+                problem = f"the newest copy of job {run} is on {newest['node']}; run this command there"
+                raise InvalidInput(problem, reason=Reason.NO_COPY)
             if job is None:
                 raise InvalidInput(
                     f"the mesh has no record of job {run}; to save its files, run this on a host that stores it"

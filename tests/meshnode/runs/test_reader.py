@@ -129,9 +129,9 @@ async def test_scores_from_different_metrics_are_not_compared(url, capsys):
 
 async def test_a_run_without_a_failed_row_says_so(tmp_path, capsys):
     url = f"sqlite:///{tmp_path}/good.db"
-    await evaluate(mesh_of(1, shout)[0], "qa", DATA[:1], metric="exact", runs=url)
+    result = await evaluate(mesh_of(1, shout)[0], "qa", DATA[:1], metric="exact", runs=url)
     cli_runs.show.main(["--failed", "--runs", url], standalone_mode=False)
-    assert capsys.readouterr().err == "no row failed\n"
+    assert capsys.readouterr().err == f"'last' is run {result.run}\nno row failed\n"
     assert json.loads("".join(shown(url, capsys, "--failed", "--json"))) == []
 
 
