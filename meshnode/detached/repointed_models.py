@@ -1,4 +1,4 @@
-"""Tells whether a mesh model has been pointed at another one since a job stored a result that may depend on it."""
+"""Tells whether a mesh model has been pointed at another one since a run stored a result that may depend on it."""
 
 from __future__ import annotations
 
@@ -9,20 +9,27 @@ from meshnode.detached.messages import ExchangeDecision
 from meshnode.mesh import Mesh
 from meshnode.models.routing.advertisements import GetOffers
 
-Fingerprints = dict[str, set[bytes]]
+#: By model, those of its endpoints, which are the ones in cache keys.
+Fingerprints = dict[str, list[str]]
+
+
+async def fingerprints_at(mesh: Mesh, node: str) -> Fingerprints:
+    """Return the fingerprints of the models that a member knows."""
+    found: dict[str, set[str]] = {}
+    for one in await mesh.request(node, GetOffers()):
+        for offer in one.offers:
+            if offer.upstream and offer.state != "gone":
+                found.setdefault(offer.model, set()).add(offer.upstream.hex())
+    return {model: sorted(each) for model, each in found.items()}
+
+
+def repointed(then: Fingerprints, now: Fingerprints) -> list[str]:
+    """Return the models that have only other endpoints now. One that is down or has only lost a host is the same."""
+    return sorted(model for model in then.keys() & now.keys() if set(then[model]).isdisjoint(now[model]))
 
 
 async def has_repointed_model(mesh: Mesh, job: RunRecord, key: bytes) -> bool:
-    """Compare the models with those at the first call with this key, in this job or one that it reuses.
-
-    They are compared by the fingerprints that cache keys have. A model has changed if it has none of its endpoints any
-    more, but others. So one that is unavailable or has only lost a host is the same.
-    """
-    now: Fingerprints = {}
-    for node in await mesh.request(job.owner, GetOffers()):
-        for offer in node.offers:
-            if offer.upstream and offer.state != "gone":
-                now.setdefault(offer.model, set()).add(offer.upstream)
+    """Compare the models with those at the first call with this key, in this job or one that it reuses."""
+    now = await fingerprints_at(mesh, job.owner)
     stored = await mesh.request(job.owner, ExchangeDecision(job.run_id, b"models " + key, msgspec.msgpack.encode(now)))
-    then = msgspec.msgpack.decode(stored, type=Fingerprints) if stored else {}
-    return any(then[model].isdisjoint(now[model]) for model in then.keys() & now.keys())
+    return bool(stored and repointed(msgspec.msgpack.decode(stored, type=Fingerprints), now))

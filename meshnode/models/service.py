@@ -23,6 +23,7 @@ import structlog
 from consensus.machines.ledger import NANO, NONE, Rules
 from consensus.machines.runs import ACTIVE
 from meshnode.core.config.models import ModelConfigSource, ModelSettings, limits_of, settings_of
+from meshnode.core.fan_out import alive_peers, request_all
 from meshnode.core.runtime.lifetime import Lifetime
 from meshnode.core.tracing import SpanRecorder
 from meshnode.errors import ConfigError, MeshError, MeshTimeout, UnknownMethod, Unreachable
@@ -61,6 +62,7 @@ from meshnode.models.middleware.failure_advice import with_failure_advice
 from meshnode.models.middleware.throttle import Throttle
 from meshnode.models.request_types import PATHS, Answer, Backend, BackendMiddleware, Call, Origin, Usage, with_changes
 from meshnode.models.routing.advertisements import (
+    AnnounceOffers,
     GetOffers,
     NodeOffers,
     Offer,
@@ -89,6 +91,7 @@ if TYPE_CHECKING:
 log = structlog.get_logger("meshnode.models")
 
 UPSTREAM_RETRY_S = 0.5
+ANNOUNCE_TIMEOUT_S = 2.0
 
 DISCOVER_S = 15.0
 
@@ -146,6 +149,7 @@ class Models:
         mesh.serve(IsConfigured, lambda request, _: self._configures(request.account))
         mesh.serve(GetTime, lambda _, __: time.time())
         mesh.serve(GetOffers, self._handle_offers)
+        mesh.serve(AnnounceOffers, lambda request, caller: self.peer_offers.merge(caller.peer, request.offers))
         mesh.serve(GetLostModels, lambda request, _: self._peers.lost.serving(request.model))
         mesh.serve(OpenModel, lambda request, _: self._open(request.model))
 
@@ -398,12 +402,21 @@ class Models:
             servers = (one.servers if isinstance(one, ServerPool) else [one] for one in made.values())
             await asyncio.gather(*(one.identify() for one in chain(*servers) if isinstance(one, Endpoint)))
         self._changed()
+        await self._announce(sorted(made.keys() & before.keys()))
         return {
             "added": sorted(made.keys() - before.keys()),
             "changed": sorted(made.keys() & before.keys()),
             "removed": sorted(removed),
             **({"retried": sorted(retried)} if retried else {}),
         }
+
+    async def _announce(self, models: list[str]) -> None:
+        """Tell all members of new identities. Until then, they would cache the new answers as the old model's."""
+        if models:
+            for model in models:
+                self.advertiser.include(model)
+            offers = [self.advertiser.advertised[one] for one in models if one in self.advertiser.advertised]
+            await request_all(self._mesh, alive_peers(self._mesh), AnnounceOffers(offers), timeout_s=ANNOUNCE_TIMEOUT_S)
 
     def _retire(self, name: str) -> None:
         endpoint = self._endpoints.pop(name)

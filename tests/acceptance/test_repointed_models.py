@@ -4,9 +4,11 @@ import json
 
 import pytest
 
+from meshnode.cli.connection.http_client import post
 from meshnode.core.runtime.loop_thread import LoopThread
 from meshnode.testing import Cluster
 from tests.meshnode.models.stub import Stub, completion
+from tests.support.internals import http_target
 
 APP = """
 import os, dspy, meshnode
@@ -28,6 +30,12 @@ def by_environment():
     return dspy.LM("openai/other", api_key="none", **options)
 
 app.program("environment")(ask(by_environment))
+
+class Ask(dspy.Module):
+    def forward(self, question):
+        return dspy.Prediction(answer=dspy.settings.lm(question)[0])
+
+app.program("predict")(lambda: Ask())
 
 @app.program("gateway")
 def gateway():
@@ -89,3 +97,27 @@ def test_no_cache_answers_for_an_earlier_model(servers, tmp_path):
         command(*search)
         result = json.loads(command(*search, "--json"))
         assert (result["cached"], result["held_out"]["cached"]) == (result["evaluated"], 2)
+
+
+@pytest.mark.timeout(300)
+@pytest.mark.filterwarnings("ignore::DeprecationWarning")
+def test_a_connected_script_and_its_named_session_notice_a_reload_at_once(servers, tmp_path, monkeypatch):
+    import dspy
+
+    monkeypatch.setattr(dspy, "cache", dspy.clients.Cache(False, True, None))
+    (tmp_path / "repointed.py").write_text(APP)
+    (file := tmp_path / "models.toml").write_text(f'[models.small]\nbase = "{servers["old"]}"\n')
+    store, resumed = f"sqlite:///{tmp_path}/runs.db", []
+    with (
+        Cluster(1, app="repointed:app", folder=tmp_path, models_file=file, workers=1) as cluster,
+        cluster.connect(app=f"{tmp_path}/repointed.py:app") as mesh,
+    ):
+        lm, program = dspy.LM("mesh/small", model_type="chat"), mesh.remote("predict")
+        for model in ("3b", "70b", "3b", "70b"):
+            file.write_text(f'[models.small]\nbase = "{servers["old"]}"\nmodel = "{model}"')
+            post(http_target(cluster, "node-1"), "/models/reload")
+            assert lm("a") == [f"old {model} None"]
+            with mesh.session(run="monday", runs=store) as session, dspy.context(lm=lm):
+                assert program(question="a").answer == f"old {model} None"
+                resumed.append(session.resumed)
+    assert resumed == [0, 0, 1, 1]

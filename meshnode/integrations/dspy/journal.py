@@ -19,16 +19,20 @@ import dspy
 
 from meshnode.core.serialization import pack, unpack
 from meshnode.core.text.redaction import hide_in_text
+from meshnode.detached.repointed_models import Fingerprints, repointed
 from meshnode.errors import BudgetUsedUp
 from meshnode.evaluation.failures import budget_error_of
 from meshnode.evaluation.forward_rows import KIND
 from meshnode.evaluation.request import PreparedRun
 from meshnode.evaluation.run_writer import OpenRun
+from meshnode.integrations.dspy_provider import PREFIX
 from meshnode.jobs.startup._meshnode_evaluations import EvaluationObserver
 from meshnode.programs.tasks.result import TaskError
 from meshnode.runs.score_history import ScoreRecorder
 from meshnode.storage.runs import Finished, check_run_id
 from meshnode.storage.trial_rows import all_rows
+
+_MODELS = "model_fingerprints"  # the setting with those of the run's first execution
 
 
 def key_of(example: bytes, state: bytes) -> bytes:
@@ -48,11 +52,16 @@ def _script_name() -> str | None:
 class ForwardJournal:
     """Stores the `forward` calls of one run. Thread-safe; call `close` when done.
 
+    models: the mesh's now. repointed: those that the stored forwards may have used, but are other models now. The
+    forwards then get other keys.
+
     Raises InvalidInput if the run is of another kind, StorageError if the store can't be used.
     """
 
-    def __init__(self, run: str, runs: str | None = None) -> None:
-        self._open_run = OpenRun(runs, PreparedRun(KIND, _script_name() or run), run_id=check_run_id(run))
+    def __init__(self, run: str, runs: str | None = None, models: Fingerprints | None = None) -> None:
+        models = models or {}
+        prepared = PreparedRun(KIND, _script_name() or run, details={_MODELS: sorted(models.items()) or None})
+        self._open_run = OpenRun(runs, prepared, run_id=check_run_id(run))
         self.run = run
         self._lock = threading.Lock()
         self._seen: Counter[bytes] = Counter()
@@ -64,6 +73,8 @@ class ForwardJournal:
         try:
             for finished in all_rows(self._open_run.store, run):
                 self._replies[finished.digest], self._next = finished.outcome, finished.index + 1
+            self.repointed = self._used(repointed(dict(self._open_run.run.settings.get(_MODELS, ())), models))
+            self._salt = " ".join(one for model in self.repointed for one in models[model]).encode()
             store = self._open_run.resumed_from
             self._scores = ScoreRecorder(None if store is None else store.load_checkpoint(run))
         except BaseException as error:
@@ -77,7 +88,7 @@ class ForwardJournal:
         with self._lock:
             number = self._seen[key]
             self._seen[key] += 1
-        return hashlib.sha256(key + number.to_bytes(8, "big")).digest()[:16]
+        return hashlib.sha256(key + number.to_bytes(8, "big") + self._salt).digest()[:16]
 
     def find(self, key: bytes) -> dict[str, Any] | None:
         """Return the stored reply for a forward, or None."""
@@ -109,6 +120,12 @@ class ForwardJournal:
             self._flush()
             summary = {"forwards": self._next, "resumed": self.resumed, **self._scores.history.summary()}
             run.end("done" if done else "stopped", summary)
+
+    def _used(self, models: list[str]) -> list[str]:
+        """Return those that a stored forward may have called. One whose responses were cached names no model."""
+        usages = (unpack(reply)["usage"] for reply in self._replies.values()) if models else ()
+        names = {name for usage in usages for name in [model for model, _ in usage] or [""]}
+        return [model for model in models if "" in names or f"{PREFIX}{model}" in names]
 
     def _add_evaluation(self, report: bytes) -> None:
         with self._lock:

@@ -7,12 +7,13 @@ optimizer's reflection and proposal calls.
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import AsyncExitStack, ExitStack, contextmanager
+from contextlib import AsyncExitStack, ExitStack, contextmanager, suppress
 from types import TracebackType
 
 import dspy
 import structlog
 
+from meshnode.detached.repointed_models import Fingerprints, fingerprints_at
 from meshnode.errors import MeshError
 from meshnode.integrations.dspy.journal import ForwardJournal
 from meshnode.integrations.dspy.link import Link
@@ -62,8 +63,11 @@ class DspySession:
     def __enter__(self) -> DspySession:
         if self._link.journal is not None:
             raise MeshError("a session is open already; close it before opening another")
+        models = self._link.wait(_fingerprints(self._link.mesh))
         with runs_in_mesh(self._mesh_id):
-            self._journal = ForwardJournal(self.run, self._runs)
+            self._journal = ForwardJournal(self.run, self._runs, models)
+        for model in self._journal.repointed:
+            log.warning(f"{model} is another model than when run {self.run} began, so its earlier results are not used")
         note_budget(self._link.mesh, self.run, self._budget_usd is not None)
         try:
             if self._budget_usd is not None:
@@ -106,3 +110,11 @@ def _warning_of_direct_models() -> Iterator[None]:
     models = {str(entry.get("model")) for entry in list(history) if entry.get("uuid") not in earlier}
     if unpriced := sorted(model for model in models if not model.startswith(PREFIX) and find_listed(model) is None):
         log.warning(f"the budget did not cover {', '.join(unpriced)}: {UNPRICED}")
+
+
+async def _fingerprints(mesh: Mesh) -> Fingerprints:
+    """Ask a node, since a client that has just joined may know no model yet."""
+    for member in [one for one in mesh.members() if one.role == "node" and one.state == "alive"] or [mesh.me]:
+        with suppress(MeshError):
+            return await fingerprints_at(mesh, member.node_id)
+    return {}

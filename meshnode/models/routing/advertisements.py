@@ -82,6 +82,16 @@ class GetOffers(Request[list[NodeOffers]], array_like=True, frozen=True):
     nodes: list[str] | None = None
 
 
+class AnnounceOffers(Request[None], array_like=True, frozen=True):
+    """Gives a member the caller's changed offers now, ahead of gossip."""
+
+    command: ClassVar[str] = "mesh.models.announce"
+    channel: ClassVar[ChannelName] = "coordination"
+    reply: ClassVar[Any] = None
+
+    offers: list[Offer]
+
+
 #: Returns the fields of an offer that a digest covers: all but its version and load. Every release must compute the
 #: same digest, so a field that is appended to `Offer` cannot be added here.
 terms_of = attrgetter(
