@@ -57,6 +57,10 @@ class EvaluationFile:
         with self._lock:
             self._recorder.history.score, self._is_unstored = score, True
 
+    def drop_score(self) -> None:
+        """Remove the score from the summary. The history keeps its evaluations."""
+        self.summary = {name: value for name, value in self.summary.items() if not name.startswith("score")}
+
     def close(self) -> None:
         """Close the file."""
         with self._lock:

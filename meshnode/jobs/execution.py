@@ -445,6 +445,8 @@ class Execution:
         try:
             await flushing
             await self._store_evaluations()
+            if outcome == "failed":  # its last evaluation may be only a baseline
+                self._evaluations.drop_score()
             self._update_progress()
             if self._state.replay.recorded:
                 self._log.add_note(describe_replay(self._state.replay))

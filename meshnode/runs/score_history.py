@@ -32,6 +32,7 @@ class _Report(msgspec.Struct, frozen=True):
     instructions: dict[str, str] = {}
     is_candidate: bool | None = None
     is_baseline: bool = False
+    is_result: bool = False
 
 
 class OptimizerReport(msgspec.Struct, frozen=True):
@@ -46,6 +47,7 @@ class ObservedEvaluation(msgspec.Struct, frozen=True):
 
     is_candidate: an optimizer made it, or ran after it. None if an earlier release stored it.
     is_baseline: it is of another program than the one that the script's last optimizer returned.
+    is_result: it is of that very program.
     """
 
     score: float
@@ -55,6 +57,7 @@ class ObservedEvaluation(msgspec.Struct, frozen=True):
     prompt: str
     is_candidate: bool | None = None
     is_baseline: bool = False
+    is_result: bool = False
 
     @property
     def identity(self) -> tuple[object, ...]:
@@ -91,7 +94,7 @@ class ScoreHistory(msgspec.Struct):
         """Return the script's own score, or None, and its source: `--score`, a held-out test or its last evaluation.
 
         The last evaluation may be that of a discarded candidate if an optimizer made it, or if the script has seen
-        a better one since its optimizer ended. Baselines do not count.
+        a better one since its optimizer ended or from an earlier optimizer. Baselines do not count.
         """
         if self.score_from:
             return self.score, "" if self.score is None else self.score_from
@@ -100,8 +103,8 @@ class ScoreHistory(msgspec.Struct):
         since_optimizer = takewhile(lambda one: not one.is_candidate, reversed(self.evaluations))
         if not (own := [one for one in since_optimizer if not one.is_baseline]):
             return None, ""
-        last = own[0]
-        is_beaten = any(one.examples == last.examples and one.score > last.score for one in own)
+        last, rivals = own[0], [*own, *(one for one in self.evaluations if one.is_result)]
+        is_beaten = any(one.examples == last.examples and one.score > last.score for one in rivals)
         if is_beaten or (last.is_candidate is None and any(one.examples > last.examples for one in own)):
             return None, ""
         source = "last evaluation" if last is self.evaluations[-1] else "optimized program"
@@ -149,7 +152,14 @@ class ScoreRecorder:
             prompt = _storable(report.instructions, redact)
             key = blake2b(msgspec.json.encode(prompt), digest_size=8).hexdigest()
             evaluation = ObservedEvaluation(
-                report.score, report.examples, report.at, report.demos, key, report.is_candidate, report.is_baseline
+                report.score,
+                report.examples,
+                report.at,
+                report.demos,
+                key,
+                report.is_candidate,
+                report.is_baseline,
+                report.is_result,
             )
             if self._to_repeat[evaluation.identity]:
                 self._to_repeat[evaluation.identity] -= 1

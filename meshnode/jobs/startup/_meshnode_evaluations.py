@@ -49,6 +49,7 @@ class EvaluationObserver:
             if not report["is_candidate"] and not self._optimized <= _prompts(predictors):
                 # Only this slower search enters compiled submodules.
                 report["is_baseline"] = not self._optimized <= _prompts(inputs["program"].named_sub_modules())
+            report["is_result"] = bool(self._optimized) and not (report["is_candidate"] or report.get("is_baseline"))
 
     def on_evaluate_end(self, call_id: str, outputs: Any, exception: BaseException | None = None) -> None:
         """Report an evaluation that has completed."""

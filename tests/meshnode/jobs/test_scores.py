@@ -110,6 +110,7 @@ sys.exit(sys.argv[1] == "crash")
     sweep = await node.jobs.sweep(["job.py", "{n}"], each={"n": ["once", "again", "crash"]}, folder=folder)
     scores = [(one.status, one.score) for one in (await sweep.wait()).members]
     assert scores == [("done", None), ("done", 100), ("failed", None)]
+    assert (await sweep.jobs[2].progress()).score is None
 
 
 COMPARISON = """

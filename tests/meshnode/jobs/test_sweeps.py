@@ -87,6 +87,9 @@ def test_the_score_is_the_held_out_one_or_else_the_last():
     assert recorder.history.final_score() == (57, "last evaluation (n=7)")
     recorder.add([b'{"score":58,"examples":7,"at":3,"is_candidate":false,"is_baseline":true}'], str)
     assert recorder.history.final_score() == (57, "optimized program (n=7)")
+    recorder.add([b'{"score":65,"examples":7,"at":4,"is_candidate":true,"is_result":true}'], str)
+    recorder.add([b'{"score":40,"examples":7,"at":5,"is_candidate":false,"is_result":true}'], str)
+    assert recorder.history.final_score() == (None, ""), "the second optimizer may have built a baseline"
     recorder.add([b'{"report":{},"held_out_score":61}'], str)
     assert recorder.history.final_score() == (61, "held-out")
 
