@@ -109,7 +109,7 @@ def status_of(
     known = LiveProgress(record.done, record.score)
     if live is not None and live.details is not None:
         known = live
-    elif stored is not None and stored.done >= record.done and (record.done or not record.retry_failed):
+    elif stored is not None and stored.done >= record.done:
         known = stored
     details, is_active = known.details or {}, record.status in ACTIVE
     lacks_slot = live is not None and (live.is_queued or (kind.waits_for_slot and live.details is None))

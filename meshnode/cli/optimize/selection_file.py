@@ -54,7 +54,7 @@ def read_selection(file: Path) -> Selection:
         proof, content = msgspec.json.decode(data, type=Proof), msgspec.json.decode(data)
         about = msgspec.convert(msgspec.convert(content.get("metadata", {}), dict).get(SELECTION, {}), About)
     except UNDECODABLE as error:
-        raise InvalidInput(f"{file} is not a proof: {error}") from None
+        raise InvalidInput(f"{file} is not a proof: {error}; a selection by one node alone has none") from None
     chosen = of_proof(proof)
     if content.get("demos", chosen.demos) != chosen.demos or not _has_demos(content, chosen):
         raise InvalidInput(f"the demos in {file} differ from those that its proof selects")

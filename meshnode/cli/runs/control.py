@@ -239,13 +239,14 @@ def _control(action: str, run: str, target: Target, node: MeshConnection, body: 
 
 def _name_retried_code(run_id: str, node: MeshConnection) -> None:
     """Say that a retry ignores later edits, since users often fix their program before they retry."""
-    from meshnode.programs.tasks.run_code import CODE
+    from meshnode.programs.tasks.run_code import CODE, OWN_FILES
 
     with suppress(MeshError):  # the retry is queued all the same
-        if CODE in get(node, f"/data/runs/{run_id}/records")["settings"]:
-            print_status("the retry runs the old code, which was submitted with the run; for edits, start a new run")
+        code = get(node, f"/data/runs/{run_id}/records")["settings"].get(CODE, {})
+        if code.get("app") or set(code.get("deployed", ())) - {OWN_FILES}:
+            print_status("the retry runs the old code, with which the run was submitted; for edits, start a new run")
         else:
-            print_status("the retry runs the code that the nodes have; edits need a `meshnode push` or a restart first")
+            print_status("the retry runs the nodes' app, which is the old code until they restart with your edits")
 
 
 def _cancel_selection(run_id: str, node: MeshConnection) -> bool:
@@ -328,6 +329,8 @@ def _path(run: str) -> str:
 
 def _report_unfinished(status: dict[str, Any], best: dict[str, Any] | None, *, out: Path | None, as_json: bool) -> None:
     """Print how far a paused, cancelled or failed run got, and write an optimization's best state."""
+    if best is not None and status["status"] == "failed" and not (best["best"] or best["score"]):
+        best = None  # it has found nothing that is worth replacing a file
     if best is not None:
         write_state(best["state"], out, best.pop("saved_program", None))
     if as_json:
