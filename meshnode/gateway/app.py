@@ -238,6 +238,7 @@ class ResponseWriter:
     """Writes the response to one request in the client's API format."""
 
     def __init__(self, send: Send, form: Form | None, headers: Mapping[bytes, bytes]) -> None:
+        self.has_retried = True  # False if the client's own retries are the only ones
         self.form = form
         self._send = send
         self._vendor: Vendor = "anthropic" if form in ANTHROPIC_FORMS or b"anthropic-version" in headers else "openai"
@@ -258,7 +259,7 @@ class ResponseWriter:
             )
             await self.fail(error, Verdict.KEY_REJECTED)
             return
-        if answer.status >= 500 and "x-should-retry" not in answer.headers:
+        if answer.status >= 500 and self.has_retried and "x-should-retry" not in answer.headers:
             headers.append(_NO_RETRY)
         if answer.body is not None:
             if call.stream and answer.status == 200:
@@ -307,7 +308,7 @@ class ResponseWriter:
         headers = [] if verdict is None else [(VERDICT.encode(), verdict.encode())]
         if error.retry_after_s > 0:
             headers += [(b"retry-after", b"%d" % max(1, round(error.retry_after_s)))]
-        elif status in (502, 504):
+        elif status in (502, 504) and self.has_retried:
             headers.append(_NO_RETRY)
         if status == 401:
             headers += [(b"www-authenticate", b'Bearer realm="models"')]

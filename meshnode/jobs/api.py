@@ -405,7 +405,9 @@ class Jobs:
             find = partial(newest_here, name, user, folder, {one.run_id for one in records})
             here, record = await self._detached.store.call(find), None if job is None else records.get(job.id)
             is_anothers = record is not None and name == LAST and user not in ("", user_in(record.spec.by))
-            if here is not None and (record is None or is_anothers or record.spec.created_ms < 1000 * here.created):
+            is_empty = record is not None and name == LAST and record.status == "done" and not record.done
+            is_older = record is None or (here is not None and record.spec.created_ms < 1000 * here.created)
+            if here is not None and (is_older or is_anothers or is_empty):
                 return JobReader.in_store(self._detached.store, here.run_id)
         if job is None and name == LAST:
             raise InvalidInput("no job or `meshnode exec` has recorded a response yet; leave out --reuse")

@@ -43,8 +43,8 @@ MAX_TITLE_WORDS = 5
 _PLAIN_WORD = re.compile(r"-m|[\w./][\w./+-]{0,79}")
 _TRY_PROXY = "a program that is not Python needs an exported base URL, or --proxy as in:\n{}"
 _IGNORES_PROXY = (
-    "if a program ignores HTTPS_PROXY, as the fetch of Node 20 does, upgrade it, or leave out --proxy and export its "
-    "base URL, as in OPENAI_BASE_URL=https://api.openai.com/v1"
+    "if a program ignores HTTPS_PROXY, upgrade it (Node 20), run it with sh -c 'http_proxy=$HTTPS_PROXY …' (Ruby), or "
+    "leave out --proxy and export its base URL, as in OPENAI_BASE_URL=https://api.openai.com/v1"
 )
 
 
@@ -117,6 +117,9 @@ class InPlaceExecution(Execution):
         is_seen = gateway.has_sent or gateway.report.replayed or gateway.counts.failed
         is_all_python = gateway.notes.has_reports and not unseen.has_other_programs  # which cannot go unseen
         is_explained = self._command.is_interrupted or ending.code in (126, 127)
+        if self._proxy is not None and not (is_seen or is_explained):
+            self._proxy.check_trust()
+        is_explained |= bool(self._spec.direct)
         if not (is_seen or is_all_python or is_explained or (self._proxy and self._proxy.was_refused)):
             self._warn_once(f"no model request was seen, so any that the command sent had no budget; {self._remedy}")
         await self._conclude(ending, gateway)

@@ -60,7 +60,8 @@ class UnseenConnections:
                     if one.status == psutil.CONN_LISTEN:
                         self._own_ports.add(one.laddr.port)
                     elif one.raddr and process in unhooked and one.laddr.port not in self._own_ports:
-                        self._found[process.name(), one.raddr[0].removeprefix("::ffff:"), one.raddr[1]] = None
+                        name = process.name().replace("MainThread", "node")  # Node 24 names itself after its thread
+                        self._found[name, one.raddr[0].removeprefix("::ffff:"), one.raddr[1]] = None
 
     async def to_vendor(self) -> str:
         """Describe a connection that leads to a vendor, or return an empty string."""

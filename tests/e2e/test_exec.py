@@ -43,6 +43,10 @@ class Vendor(http.server.BaseHTTPRequestHandler):
         request = json.loads(self.rfile.read(int(self.headers["content-length"])))
         self.server.keys.append(self.headers["authorization"])
         self.server.urls.append(self.headers["host"] + self.path)
+        if "flaky" in str(request) and len(self.server.urls) < 3:
+            if len(self.server.urls) == 2:  # the first connection is dropped
+                self.respond(500, {"error": {"message": "try again"}})
+            return
         if "slowly" in str(request):
             self.server.may_respond.wait()
         if "reject" in str(request):
@@ -399,6 +403,14 @@ def test_requests_that_a_signal_abandons_are_not_reported_as_failed(user):
 
 
 @pytest.mark.slow
+def test_an_sdk_retries_as_it_does_alone(user):
+    request = "chat.completions.create(model='gpt-4o', messages=[{'role': 'user', 'content': 'flaky'}])"
+    user.script(f"import openai; print(openai.OpenAI().{request}.choices[0].message.content)")
+    done = user.run("meshnode exec -- python script.py")
+    assert (done.returncode, done.stdout) == (0, "answer 3\n"), done.stderr
+
+
+@pytest.mark.slow
 def test_last_is_one_run_for_exec_and_submit_and_a_base_url_matches_the_meshs_model(user):
     def reuse(command, variables):
         """Return the output of a command that reuses the newest run, and the number of requests that it paid for."""
@@ -420,6 +432,11 @@ def test_last_is_one_run_for_exec_and_submit_and_a_base_url_matches_the_meshs_mo
         for command in ("submit RUN --out ../out", "submit RUN --here --out ../out"):
             errors, count = reuse(command, user.exported)
             assert ("paid for again" in errors, count) == (False, 0)
+        user.run("meshnode exec -- python script.py")
+        assert user.run("meshnode submit --out ../out -- true").returncode == 0
+        before = len(user.vendor.urls)
+        assert user.run("meshnode submit --reuse last --out ../out script.py").returncode == 0
+        assert len(user.vendor.urls) == before, "a job without responses hid the run of exec"
         other = user.exported | {"OPENAI_BASE_URL": f"{user.base}/other"}
         errors, count = reuse("exec RUN -- python", other)
         assert (f"but will now come from {user.base}/other" in errors, count) == (True, 2)

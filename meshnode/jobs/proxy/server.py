@@ -66,6 +66,7 @@ class VendorProxy:
         self._authority, self._tls = create_authority(VENDOR_HOSTS)
         self._tasks: set[asyncio.Task[None]] = set()
         self.was_refused = self._is_trusted = False
+        self._last_host = ""  # for which a handshake has succeeded
 
     @asynccontextmanager
     async def serve(self, gateway_port: int, folder: Path, own: Mapping[str, str]) -> AsyncIterator[dict[str, str]]:
@@ -115,15 +116,24 @@ class VendorProxy:
         except OSError as error:
             # Node sends no alert, and only disconnects. But so does a client that no longer needs the connection.
             if not self.was_refused and (isinstance(error, ssl.SSLError) or not self._is_trusted):
-                self.was_refused = True
-                self._notify(
-                    f"warning: a client refused the proxy's certificate for {host}; make it trust the file in "
-                    f"$SSL_CERT_FILE, or leave out --proxy and export its base URL, or exempt it with --direct {host}"
-                )
+                self._report_refusal(host)
             return
+        self._last_host = host
         if start := await client.reader.read(CHUNK_BYTES):
             self._is_trusted = True
             await self._pass_to_gateway(client, f"https://{host}", start)
+
+    def check_trust(self) -> None:
+        """Report a refusal if the command has connected, but sent nothing. wget verifies only after the handshake."""
+        if self._last_host and not (self._is_trusted or self.was_refused):
+            self._report_refusal(self._last_host)
+
+    def _report_refusal(self, host: str) -> None:
+        self.was_refused = True
+        self._notify(
+            f"warning: a client refused the proxy's certificate for {host}; make it trust the file in the command's "
+            f"$SSL_CERT_FILE, or leave out --proxy and export its base URL, or exempt it with --direct {host}"
+        )
 
     async def _pass_to_gateway(self, client: Stream, origin: str, start: bytes) -> None:
         gateway = Stream(*await asyncio.open_connection("127.0.0.1", self._gateway_port))

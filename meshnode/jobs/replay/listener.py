@@ -190,6 +190,7 @@ class _JobApp(ModelGateway):
         client.server = target.identity if isinstance(call, NamedCall) else ""
         if client.server:
             self._checks.note_model_server(client.server)
+            writer.has_retried = not self._is_in_place
         response = await self._models.ask(call)
         try:
             await writer.pass_on(response if client.server else ollama_routes.as_ollama(response), connection)

@@ -117,6 +117,20 @@ async def test_a_refused_certificate_is_explained_once(tmp_path):
     assert "--direct api.anthropic.com" in line
 
 
+async def test_a_client_that_hangs_up_after_the_handshake_has_refused_the_certificate(tmp_path):
+    async with serving(tmp_path) as served:
+        served.proxy.check_trust()
+        async with served.request("CONNECT api.openai.com:443") as (_, writer, _):
+            (context := ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)).check_hostname = False
+            context.verify_mode = ssl.CERT_NONE  # it verifies the certificate itself, afterward
+            await writer.start_tls(context)
+            await until(lambda: served.proxy._last_host, "the end of the handshake")
+        assert not served.lines
+        served.proxy.check_trust()
+    [line] = served.lines
+    assert "--direct api.openai.com" in line
+
+
 async def test_an_exempt_vendor_is_tunneled_through_the_users_proxy_with_its_credentials(tmp_path, monkeypatch):
     heads = []
 
