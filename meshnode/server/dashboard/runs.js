@@ -42,10 +42,20 @@ async function showList() {
   };
   listen(({ detached }) => {
     if (!detached) return;
+    const unfinished = new Set(detached.filter(isUnfinished).map((one) => one.run));
+    if (state.detached.some((one) => isUnfinished(one) && !unfinished.has(one.run))) void refreshList();
     state.detached = detached;
     draw();
   });
-  const runs = await request("/runs", { limit: 500 }), picked = [];
+  const runs = [], picked = [];
+  // A run that has ended leaves the panel above, so the list must show its outcome.
+  async function refreshList() {
+    const known = new Map(runs.map((one) => [one.run_id, one])), listed = await fetchOrNull("/data/runs?limit=500");
+    if (listed) runs.splice(0, runs.length, ...listed.map((one) => Object.assign(known.get(one.run_id) ?? {}, one)));
+    $("list-none").hidden = runs.length > 0;
+    draw();
+  }
+  runs.splice(0, Infinity, ...await request("/runs", { limit: 500 }));
   void refreshRunSpend(runs);
   $("list").hidden = false;
   $("list-none").hidden = runs.length > 0;

@@ -165,6 +165,7 @@ def _outcome(world, node, status):
 def _figures(world, node, status):
     try:
         shown, rows = (world.cluster.get(node, f"/data/runs/{status['run']}{part}") for part in ("", "/scores"))
+        detailed = world.cluster.get(node, f"/detached-runs/{status['run']}")  # the list omits older runs' failures
     except MeshError as error:
         return {"rows": None, "error": str(error)}
     count = len(rows["index"])
@@ -173,7 +174,7 @@ def _figures(world, node, status):
         "summary": (shown["score"], shown["done"], shown["failed"]),
     }
     if status["status"] == "done":  # otherwise it is the last report of an owner, which may have died
-        figures["status"] = status["score"], status["done"], status["failed"]
+        figures["status"] = detailed["score"], detailed["done"], detailed["failed"]
     return figures
 
 
