@@ -4,27 +4,32 @@ The public API. `App` declares programs, handlers, tools and metrics; `Node` is 
 `connect` is the same for blocking code (notebooks, DSPy); `Config` holds a node's settings; `register` makes a custom
 type serializable; `variables_at` opens shared variables without a node; every error derives from `MeshError`.
 
-Each package imports only from those listed below it:
+`tests/test_layers.py` checks this map of the code. A module imports only from its own row and those below:
 
-    cli                                    the command line
-    testing                                clusters for users' tests
-    node                                   node lifecycle, assembly and controllers
-    server                                 HTTP API, dashboard and model gateway
-    integrations                           DSPy, Redis and OpenTelemetry
-    backup                                 backup files and their restoration
-    jobs                                   detached runs that execute a user's command
-    workers                                worker processes and app deployment
-    detached                               runs that outlive their client
-    optimization                           parameter search and demo selection
-    evaluation                             datasets, scheduling and metrics
-    runs                                   run stores; the readers beside them use the two packages above
-    models                                 model routing, rate limits and caching
-    programs                               apps, tasks and tools
-    state                                  replicated state and its storage
-    cluster                                membership and security
-    core                                   configuration, serialization and host utilities
-    consensus                              Raft and Byzantine agreement, without I/O
-    channels                               transport: four ZeroMQ channels, one envelope
+    cli, __main__               the `meshnode` command
+    testing                     local clusters, for users' tests and for `meshnode cluster`
+    node                        the core node, the features that `Node` adds to it, and the blocking client
+    server                      the HTTP API and the dashboard
+    integrations, dspy          DSPy, Redis and OpenTelemetry; the optimizers for a plain DSPy script
+    backup                      the backup file, its collection from all nodes, and its restoration
+    jobs                        runs that execute a user's command, and the replay of their model responses
+    workers, detached           worker processes and app deployment; ownership, failover and copies of detached runs
+    optimization, runs          search strategies, demo selection and promotion; reading and rescoring stored runs
+    evaluation, pipelines       data sets, scheduling, metrics and the comparison of two runs; chains of programs
+    storage                     the run stores: SQL, files, and those of other nodes
+    gateway                     the OpenAI- and Anthropic-compatible API, its keys, and the HTTP server
+    models, plugins             providers, routing, rate limits, budgets and the response cache; types for providers
+    programs                    app, tool and role declarations, per-call isolation, and the adapter protocol
+    state                       Raft's replication and write-ahead log, state backends, variables and sessions
+    shipping                    collecting, caching and installing the projects that users send
+    cluster                     gossip membership, relays, mesh keys, certificates and invitations
+    core, mesh                  configuration, serialization, live values and utilities; the `Mesh` protocol
+      errors, recovery          error types and their classification
+      account, usage            step and usage recording
+      _moved, _package_names    import paths of earlier releases; a guard against other packages named like ours
+
+An indented line continues the row above. Two top-level packages lie below all of these, and do not import each other:
+`channels` (four ZeroMQ channels, one envelope) and `consensus` (Raft and the Byzantine vote, without I/O).
 
 Names are imported when first used: a worker process that only needs `App` loads nothing of the node.
 """
@@ -70,12 +75,12 @@ if TYPE_CHECKING:
     from meshnode.evaluation.options import EvaluateOptions
     from meshnode.mesh import Member, MemberChange, Mesh
     from meshnode.node import Node
-    from meshnode.node.blocking_client import BlockingMesh, connect
-    from meshnode.node.core_node import CoreNode
-    from meshnode.node.live_topics import LiveUpdate
-    from meshnode.node.standalone_variables import variables_at
-    from meshnode.node.telemetry import TelemetryMessage
-    from meshnode.node.user_handlers import Context
+    from meshnode.node.blocking.client import BlockingMesh, connect
+    from meshnode.node.core.live_topics import LiveUpdate
+    from meshnode.node.core.node import CoreNode
+    from meshnode.node.core.standalone_variables import variables_at
+    from meshnode.node.core.telemetry import TelemetryMessage
+    from meshnode.node.core.user_handlers import Context
     from meshnode.optimization.options import OptimizeOptions
     from meshnode.optimization.progress_display import show_progress
     from meshnode.programs.app import App
@@ -87,26 +92,26 @@ sys.meta_path.insert(0, MovedModules())
 
 _DEFINED_IN = {
     "App": "meshnode.programs.app",
-    "BlockingMesh": "meshnode.node.blocking_client",
+    "BlockingMesh": "meshnode.node.blocking.client",
     "Config": "meshnode.core.config.node",
-    "CoreNode": "meshnode.node.core_node",
+    "CoreNode": "meshnode.node.core.node",
     "EvaluateOptions": "meshnode.evaluation.options",
-    "LiveUpdate": "meshnode.node.live_topics",
-    "TelemetryMessage": "meshnode.node.telemetry",
-    "Context": "meshnode.node.user_handlers",
+    "LiveUpdate": "meshnode.node.core.live_topics",
+    "TelemetryMessage": "meshnode.node.core.telemetry",
+    "Context": "meshnode.node.core.user_handlers",
     "Member": "meshnode.mesh",
     "MemberChange": "meshnode.mesh",
     "Mesh": "meshnode.mesh",
     "Node": "meshnode.node",
     "OptimizeOptions": "meshnode.optimization.options",
     "StandIn": "meshnode.core.user_types",
-    "connect": "meshnode.node.blocking_client",
+    "connect": "meshnode.node.blocking.client",
     "ecosystem": "meshnode.programs.roles",
     "read_examples": "meshnode.evaluation.datasets",
     "register": "meshnode.core.user_types",
     "role": "meshnode.programs.roles",
     "show_progress": "meshnode.optimization.progress_display",
-    "variables_at": "meshnode.node.standalone_variables",
+    "variables_at": "meshnode.node.core.standalone_variables",
 }
 
 # Public modules available as attributes: `meshnode.runs.load("last")`.

@@ -15,7 +15,7 @@ from types import ModuleType
 #: Old path to new path, both below `meshnode`. A package's row also covers the submodules that kept their names.
 MOVED = {
     "app": "programs.app",
-    "blocking": "node.blocking_client",
+    "blocking": "node.blocking.client",
     "blocking_state": "state.blocking_api",
     "carried": "core.user_types",
     "config": "core.config.node",
@@ -47,11 +47,25 @@ MOVED = {
     "runs.store": "storage",
     "server.gateway": "gateway",
     "sessions": "state.sessions",
-    "standalone": "node.standalone_variables",
+    "standalone": "node.core.standalone_variables",
     "tools": "programs.tools",
     "values": "core.serialization",
     "variables": "state.variables",
     "watching": "state.watch",
+}
+#: The modules that were directly in `node`, by their subpackage. Those that began with its name lost that prefix.
+_NODE_MODULES = {
+    "blocking": "blocking_client blocking_demos blocking_events join_progress",
+    "core": "addresses admission certificate_expiry coordination_calls core_assembly core_components core_node "
+    "data_directory direct_links dispatch drain events facade former_mesh listeners live_topics member_directory "
+    "membership_log reconnect relay_handover standalone_variables state_backend telemetry user_handlers",
+    "features": "assembly code_pools components http_setup job_client job_site node payer run_defaults run_workers "
+    "succession task_service",
+}
+MOVED |= {
+    f"node.{name}": f"node.{package}.{name.removeprefix(f'{package}_')}"
+    for package, names in _NODE_MODULES.items()
+    for name in names.split()
 }
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import re
 import tomllib
 from collections.abc import Iterable, Iterator
 from functools import cache
@@ -16,28 +17,6 @@ from packaging.utils import canonicalize_name
 
 ROOT = Path(__file__).parent.parent
 PACKAGES = ("channels", "consensus", "meshnode")
-# The layers of meshnode, lowest first. A module may import from its own layer and from earlier ones.
-LAYERS = (
-    ("core", "errors", "recovery", "mesh", "usage", "account", "_moved", "_package_names"),
-    ("cluster",),
-    ("shipping",),
-    ("state",),
-    ("programs",),
-    ("models", "plugins"),
-    ("gateway",),
-    ("storage",),
-    ("evaluation", "pipelines"),
-    ("optimization", "runs"),
-    ("workers", "detached"),
-    ("jobs",),
-    ("backup",),
-    ("integrations", "dspy"),
-    ("server",),
-    ("node",),
-    ("testing",),
-    ("cli", "__main__"),
-)
-RANK = {name: rank for rank, layer in enumerate(LAYERS) for name in layer}
 # Optional dependencies and the modules built on them, which any function may import.
 OPTIONAL = ("dspy", "numpy", "pyarrow", "uvloop", "meshnode.integrations", "meshnode.testing.container_hosts")
 # All other function-level imports outside the CLI, by importing module.
@@ -281,20 +260,29 @@ def test_meshnode_has_no_import_cycle() -> None:
     graph = imports_within(by_name("meshnode"))
     del graph["meshnode"]  # re-exports the public API lazily
     graph["meshnode.cli.commands"].discard("meshnode.cli")  # only the prefix of the command modules it loads by name
-    assert "meshnode.node.assembly" in graph["meshnode.node.node"]
+    assert "meshnode.node.features.assembly" in graph["meshnode.node.features.node"]
     TopologicalSorter(graph).prepare()
 
 
-def rank_of(module: str) -> int:
-    return RANK[module.split(".")[1]]
+def layers_of(package: str) -> dict[str, int]:
+    """Read the map in a package's docstring: the row of each module or subpackage, counted from the top."""
+    docstring = ast.get_docstring(ast.parse(text_of(ROOT / package / "__init__.py")), clean=False)
+    layers, row = {}, 0
+    for continues, names in re.findall(r"^    (  )?(\w+(?:, \w+)*)  ", docstring, re.MULTILINE):
+        row += not continues
+        layers |= dict.fromkeys(names.split(", "), row)
+    return layers
 
 
-def test_no_module_imports_a_higher_layer() -> None:
-    known = by_name("meshnode")
-    del known["meshnode"]
-    rank = {module: rank_of(module) for module in known}
+@pytest.mark.parametrize("package", ["meshnode", "meshnode/node"])
+def test_the_map_is_complete_and_no_module_imports_a_higher_layer(package: str) -> None:
+    layers, depth = layers_of(package), package.count("/") + 1
+    known = by_name(package)
+    del known[package.replace("/", ".")]
+    assert layers.keys() == {module.split(".")[depth] for module in known}
+    row = {module: layers[module.split(".")[depth]] for module in known}
     graph = imports_within(known)
-    assert [(module, name) for module, names in graph.items() for name in names if rank[name] > rank[module]] == []
+    assert [(module, name) for module, names in graph.items() for name in names if row[name] < row[module]] == []
 
 
 def test_function_level_imports_are_limited_to_extras_and_startup() -> None:
@@ -330,8 +318,10 @@ def test_no_module_unpickles() -> None:
 
 def test_rules_detect_violations(tmp_path: Path) -> None:
     bad, good = tmp_path / "bad.py", tmp_path / "good.py"
-    bad.write_text("import meshnode.node.node\nfrom channels import spec\n")
+    bad.write_text("import meshnode.node.core\nfrom channels import spec\n")
     good.write_text("import meshnodes\n")
-    assert offenders([bad, good], "meshnode", "channels") == {str(bad): {"meshnode.node.node", "channels.spec"}}
+    assert offenders([bad, good], "meshnode", "channels") == {
+        str(bad): {"meshnode.node.core", "channels.spec"}
+    }
     with pytest.raises(AssertionError, match="nowhere is not there"):
         modules("nowhere")

@@ -29,7 +29,7 @@ from meshnode.testing.hosts import KEY_FILE, TOKEN_FILE, Hosts, ProcessHosts
 from meshnode.testing.reaper import Reaper
 
 if TYPE_CHECKING:
-    from meshnode.node.blocking_client import BlockingMesh
+    from meshnode.node.blocking.client import BlockingMesh
 
 TIMEOUT_S = 90.0
 FAILURE_LOG_LINES = 30

@@ -10,7 +10,7 @@ import pytest
 from examples import ollama
 from meshnode import Config
 from meshnode.models.endpoints import discovery
-from meshnode.node.blocking_client import BlockingMesh
+from meshnode.node.blocking.client import BlockingMesh
 from tests.acceptance.test_jobs import Laptop
 from tests.e2e.conftest import cluster as cluster
 from tests.e2e.conftest import get

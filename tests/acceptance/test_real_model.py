@@ -15,7 +15,7 @@ import pytest
 from examples import llama
 from meshnode import Config, Node
 from meshnode.models.gateway_address import GatewayAddress
-from meshnode.node.blocking_client import BlockingMesh
+from meshnode.node.blocking.client import BlockingMesh
 from tests.e2e.conftest import ROOT
 from tests.support.internals import node_behind
 from tests.support.lazy import anthropic, openai

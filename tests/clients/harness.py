@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from meshnode import Config
-from meshnode.node.blocking_client import BlockingMesh
+from meshnode.node.blocking.client import BlockingMesh
 from tests.support.internals import node_behind
 
 API_KEY = "made-up-key-for-the-client-tests-0123456789"

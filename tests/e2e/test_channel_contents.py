@@ -15,7 +15,7 @@ from meshnode.core.live.messages import Message, Value
 from meshnode.core.live.service import COMMANDS
 from meshnode.detached import live_status
 from meshnode.models.limits.quota_waiters import WAITERS
-from meshnode.node.dispatch import Dispatch
+from meshnode.node.core.dispatch import Dispatch
 from tests.e2e.live_mesh import live_mesh
 from tests.support.waiting import until
 

@@ -27,7 +27,7 @@ async def echo(args: object, context: object) -> object:
 @pytest.fixture
 async def nodes(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[list[Node]]:
     # Default behavior, with a shorter idle timeout. The faster gossip profile would overload the shared event loop.
-    monkeypatch.setattr("meshnode.node.listeners.Timing", partial(Timing, idle_s=0.5, housekeeping_s=0.1))
+    monkeypatch.setattr("meshnode.node.core.listeners.Timing", partial(Timing, idle_s=0.5, housekeeping_s=0.1))
     async with AsyncExitStack() as stack:
         nodes: list[Node] = []
         for number in range(NODES):

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from meshnode import BlockingMesh, Node
-    from meshnode.node.components import NodeComponents
+    from meshnode.node.features.components import NodeComponents
 
 
 def components_of(node: Node) -> NodeComponents:

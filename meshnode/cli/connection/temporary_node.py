@@ -21,7 +21,7 @@ from meshnode.core.logs import LogFormat, configure_logs
 from meshnode.core.runtime.event_loop import run
 from meshnode.errors import ConfigError, DirectoryInUse
 from meshnode.node import Node
-from meshnode.node.join_progress import report_join_progress
+from meshnode.node.blocking.join_progress import report_join_progress
 
 T = TypeVar("T")
 
@@ -85,7 +85,7 @@ def run_on_temporary_node(config: Config, work: Callable[[Node], Awaitable[T]], 
 @contextmanager
 def serve_temporary_node(config: Config) -> Iterator[LocalNode]:
     """Run a node with HTTP in a background thread. It is not registered, so other commands do not find it."""
-    from meshnode.node.blocking_client import BlockingMesh
+    from meshnode.node.blocking.client import BlockingMesh
 
     class Client(BlockingMesh):
         def endpoint(self) -> LocalNode:

@@ -27,7 +27,7 @@ from meshnode.core.runtime.event_loop import run
 from meshnode.core.runtime.garbage_collection import tune_for_serving
 from meshnode.errors import ConfigError, MeshError, StorageFull
 from meshnode.node import Node
-from meshnode.node.join_progress import report_join_progress
+from meshnode.node.blocking.join_progress import report_join_progress
 from meshnode.state.wal.disaster_recovery import forget
 
 if TYPE_CHECKING:

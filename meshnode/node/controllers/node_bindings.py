@@ -14,7 +14,7 @@ from meshnode.node.controllers.parameters import TunableParameter
 from meshnode.node.controllers.proposals import Value
 from meshnode.node.controllers.service import Controllers
 from meshnode.node.controllers.worker_count import BUSY, PACE, THREADS, WAITING, WorkerCountController
-from meshnode.node.task_service import TaskService
+from meshnode.node.features.task_service import TaskService
 
 if TYPE_CHECKING:
     from meshnode.evaluation.metrics import Metric

@@ -7,5 +7,5 @@ same values, rules, versions, histories and sessions as a mesh node.
     memory             an in-process log, for tests and scripts without a node
     log_backed_state   `meshnode.mesh.State` over such a log, used by `Variables` and `Sessions`
 
-Redis is in `meshnode.integrations.redis_log`. `meshnode.node.standalone_variables` opens a backend by URL.
+Redis is in `meshnode.integrations.redis_log`. `meshnode.node.core.standalone_variables` opens a backend by URL.
 """

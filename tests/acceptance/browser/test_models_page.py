@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from meshnode import Config
-from meshnode.node.blocking_client import BlockingMesh
+from meshnode.node.blocking.client import BlockingMesh
 from tests.acceptance.browser.test_page import browser, complaints, page  # noqa: F401 - fixtures
 from tests.e2e.conftest import PATIENCE_S, wait_until
 from tests.meshnode.models.stub import RecordedRequest, Stub, Write, streamed

@@ -91,7 +91,7 @@ def test_among_local_meshes_the_saved_one_is_the_default(saved: SavedMesh) -> No
 
 
 def test_connect_uses_the_saved_mesh_unless_given_another(saved: SavedMesh, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("meshnode.node.blocking_client.BlockingMesh", lambda config, _app: config)
+    monkeypatch.setattr("meshnode.node.blocking.client.BlockingMesh", lambda config, _app: config)
     assert (meshnode.connect().seeds, meshnode.connect().key_file) == (("127.0.0.1:1",), saved.key_file)
     assert meshnode.connect("127.0.0.1:2").key_file is None
     assert meshnode.connect(seeds=()).seeds == meshnode.connect(key_file="own.key").seeds == ()

@@ -15,7 +15,7 @@ from channels.transport import FaultError, Incoming
 from meshnode.core.tracing import HEADER, ROOTS_PER_S, SKIP_BATCH, SPANS_PER_S, Span, SpanRecorder, current, within
 from meshnode.errors import InvalidInput, UnknownMethod
 from meshnode.evaluation.scheduler.messages import RunTask
-from meshnode.node.dispatch import OBSERVING, Dispatch
+from meshnode.node.core.dispatch import OBSERVING, Dispatch
 from meshnode.state.replication.messages import Propose
 from tests.e2e.app import app
 

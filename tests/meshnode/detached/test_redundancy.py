@@ -11,7 +11,7 @@ import pytest
 from consensus.machines import runs
 from meshnode.detached.messages import PatchCopy
 from meshnode.errors import Unreachable
-from meshnode.node import listeners
+from meshnode.node.core import listeners
 from meshnode.server.prometheus import exporter
 from tests.meshnode.detached.test_runs import EXAMPLES
 from tests.meshnode.detached.test_runs import lab as lab

@@ -25,7 +25,7 @@ from meshnode.detached import inputs, ownership, redundancy
 from meshnode.detached.api import RunHandle
 from meshnode.detached.messages import ReadCopy
 from meshnode.errors import InvalidInput, MeshError, MeshTimeout, StorageError, TooLarge, UnknownMethod
-from meshnode.node import listeners
+from meshnode.node.core import listeners
 from meshnode.optimization.search_space import Range
 from meshnode.storage import open_runs
 from meshnode.storage.pruning import prune

@@ -11,7 +11,7 @@ import pytest
 from meshnode import Config
 from meshnode.models.gateway_address import GatewayAddress
 from meshnode.models.middleware.retry import ModelRetryPolicy
-from meshnode.node.blocking_client import BlockingMesh
+from meshnode.node.blocking.client import BlockingMesh
 from tests.meshnode.gateway.vendors import vendor_response
 from tests.meshnode.models.stub import Stub
 from tests.support.internals import node_behind

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from meshnode.core.node_identity import PEERS_FILE
-from meshnode.node import reconnect
+from meshnode.node.core import reconnect
 from tests.meshnode.nodes import Nodes, sees_voters
 from tests.support.internals import components_of
 from tests.support.ports import free_base

@@ -8,8 +8,8 @@ import pytest
 from structlog.testing import capture_logs
 
 import meshnode
-from meshnode.node.coordination_calls import MAX_BODY_BYTES, MAX_CALLS_PER_PEER, MAX_UNACKED_BYTES
-from meshnode.node.user_handlers import LOGGED_FAILURES
+from meshnode.node.core.coordination_calls import MAX_BODY_BYTES, MAX_CALLS_PER_PEER, MAX_UNACKED_BYTES
+from meshnode.node.core.user_handlers import LOGGED_FAILURES
 from tests.support import internals
 from tests.support.waiting import until
 

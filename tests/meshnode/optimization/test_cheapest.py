@@ -9,7 +9,7 @@ import meshnode
 from meshnode.cluster.membership.release_info import ReleaseInfo
 from meshnode.errors import InvalidInput, UnknownMethod
 from meshnode.evaluation.pinning import Pins
-from meshnode.node import listeners
+from meshnode.node.core import listeners
 from meshnode.optimization.estimate import estimate_optimization
 from meshnode.optimization.request import optimization_request
 from tests.meshnode.models.stub import Stub, completion

@@ -14,7 +14,7 @@ from meshnode import Config, Node
 from meshnode.cli.connection.http_client import NODE_ROUTES
 from meshnode.gateway.authentication import new_personal_key
 from meshnode.models.request_types import PATHS
-from meshnode.node import http_setup
+from meshnode.node.features import http_setup
 from meshnode.server.app import build
 from meshnode.server.responses import json_response
 from meshnode.server.routes.dashboard import _FILES

@@ -8,7 +8,7 @@ import pytest
 
 import meshnode
 from consensus.machines.sessions import Session, Stop
-from meshnode.node.blocking_client import BlockingMesh
+from meshnode.node.blocking.client import BlockingMesh
 from meshnode.state import sessions
 from meshnode.state.sessions import key_of
 from tests.meshnode.nodes import Nodes

@@ -1,4 +1,4 @@
-"""One simulated node: the production components, wired as in `meshnode.node.assembly`.
+"""One simulated node: the production components, wired as in `meshnode.node.features.assembly`.
 
 Membership, channels, replication, the model service and its leases are production code. Workers are stubs that take a
 lease for one model request and sleep. No model server is called, and nothing is signed or encrypted.
@@ -31,9 +31,9 @@ from meshnode.models.limits.leases import Charge
 from meshnode.models.routing.advertisements import EVENT
 from meshnode.models.routing.advertiser import OfferGossip
 from meshnode.models.service import Models
-from meshnode.node.dispatch import Dispatch
-from meshnode.node.facade import NodeMesh
-from meshnode.node.member_directory import MemberDirectory
+from meshnode.node.core.dispatch import Dispatch
+from meshnode.node.core.facade import NodeMesh
+from meshnode.node.core.member_directory import MemberDirectory
 from meshnode.state.replication.messages import RAFT, REACHED, SUBMIT, SUBMITTED
 from meshnode.state.replication.service import Replication
 from tests.simulation.scale.loop import METER, Meter

@@ -31,7 +31,7 @@ from meshnode.evaluation.coordinator import Evaluation, Settings
 from meshnode.mesh import MemberChange
 from meshnode.models.limits import mesh_calendar
 from meshnode.models.limits import service as limit_service
-from meshnode.node.member_directory import MemberWatch
+from meshnode.node.core.member_directory import MemberWatch
 from meshnode.state.replication import replica
 from tests.simulation.raft.invariants import check
 from tests.simulation.replication.loop import run

@@ -11,8 +11,8 @@ from meshnode.models.limits import remove_limit
 from meshnode.models.limits.run_budget import commit_budget, ignored_budget, within_budget
 from meshnode.models.node_services import DirectRequest
 from meshnode.models.request_types import Call, Origin
-from meshnode.node import listeners
-from meshnode.node.payer import Payer
+from meshnode.node.core import listeners
+from meshnode.node.features.payer import Payer
 from meshnode.programs.app import App
 from tests.meshnode.models.stub import Stub, chat_handler
 from tests.support.waiting import until

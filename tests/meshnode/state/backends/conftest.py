@@ -10,7 +10,7 @@ import pytest
 import pytest_asyncio
 
 from meshnode.mesh import State
-from meshnode.node.standalone_variables import open_backend
+from meshnode.node.core.standalone_variables import open_backend
 from meshnode.state.backends.log_backed_state import LogState
 from meshnode.state.sessions import Session, Sessions
 from meshnode.state.variables import Variables

@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 
 import meshnode
-from meshnode.node.standalone_variables import open_backend
+from meshnode.node.core.standalone_variables import open_backend
 from meshnode.state.backends import log_backed_state as states
 from meshnode.state.backends.log_backed_state import LogState
 from meshnode.state.variables import Variables

@@ -11,7 +11,7 @@ import pytest
 import meshnode
 from channels import direct_link_pool, outbox
 from channels.framed_tcp import FramedConnection
-from meshnode.node import direct_links
+from meshnode.node.core import direct_links
 from tests.meshnode.cluster.security.conftest import new_key_file
 from tests.meshnode.nodes import Nodes, writing
 from tests.support.internals import components_of

@@ -9,7 +9,7 @@ import meshnode
 from consensus.machines.api_keys import AddKey, ApiKey
 from consensus.machines.ledger import Limit, Rules
 from meshnode.cluster.membership.release_info import ReleaseInfo
-from meshnode.node import listeners
+from meshnode.node.core import listeners
 from meshnode.recovery import Reason
 from tests.meshnode.nodes import Nodes, sees_voters
 from tests.support.waiting import until

@@ -127,7 +127,7 @@ def test_a_promotion_after_the_commit_hint_counts_as_a_change() -> None:
 async def test_while_redis_is_down_only_programs_that_read_no_variable_succeed(
     own_redis: RedisServer, nodes: Nodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("meshnode.node.state_backend.CONNECT_TIMEOUT_S", 0.1)
+    monkeypatch.setattr("meshnode.node.core.state_backend.CONNECT_TIMEOUT_S", 0.1)
     monkeypatch.setattr(state_freshness, "GRACE_S", 0.0)
     await asyncio.to_thread(own_redis.kill)
     node = await nodes.start("one", app=reading_app(declares=False), variables_url=own_redis.url, http=True)

@@ -8,7 +8,7 @@ import pytest
 
 import meshnode
 from meshnode.errors import InvalidInput
-from meshnode.node import listeners
+from meshnode.node.core import listeners
 from meshnode.server.prometheus import exporter
 from meshnode.state.replication.messages import RaftAdminRequest
 from tests.meshnode.nodes import Nodes, sees_voters

@@ -10,7 +10,7 @@ import pytest
 
 import meshnode
 from meshnode.errors import AppError, MeshError
-from meshnode.node.blocking_client import BlockingMesh
+from meshnode.node.blocking.client import BlockingMesh
 from meshnode.programs.app import load_app
 from meshnode.workers.deploy.reload import reload
 from tests.support.waiting import until

@@ -1,0 +1,1 @@
+"""The blocking client for notebooks, scripts and DSPy. Start with `client`, which has `connect`."""

@@ -1,0 +1,313 @@
+"""`Node`: a core node with all features, and their public asyncio API.
+
+Decision logic belongs in the components, not here.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import AsyncIterator, Iterable, Mapping
+from contextlib import asynccontextmanager
+from typing import TYPE_CHECKING, Any, Unpack, cast
+
+import structlog
+from msgspec.structs import replace
+
+from meshnode.core.config.node import Config
+from meshnode.core.host import file_descriptors
+from meshnode.core.host.node_registry import node_token
+from meshnode.core.logs import restore_logs
+from meshnode.core.node_identity import Identity
+from meshnode.core.serialization import pack
+from meshnode.core.text.redaction import register_secret
+from meshnode.core.tracing import within
+from meshnode.errors import Closed, InvalidInput
+from meshnode.evaluation.active_runs import ActiveEvaluations
+from meshnode.evaluation.coordinator import run_evaluation
+from meshnode.evaluation.dataset import Examples
+from meshnode.evaluation.options import EvaluateOptions
+from meshnode.evaluation.pinning import Pins
+from meshnode.evaluation.request import evaluation_request
+from meshnode.evaluation.scheduler.code_view import view_for, view_with_tags
+from meshnode.evaluation.variant_race import race_variants
+from meshnode.jobs.sizes import job_sizes
+from meshnode.jobs.workspace import JOB_VARIABLE
+from meshnode.mesh import Mesh
+from meshnode.node.core.assembly import CoreAssembly
+from meshnode.node.core.node import CoreNode
+from meshnode.node.features.assembly import Assembly
+from meshnode.node.features.components import NodeComponents
+from meshnode.node.features.http_setup import NodeHttp
+from meshnode.node.features.job_client import JobSelections, job_code, job_relay, job_tags
+from meshnode.node.features.payer import Payer
+from meshnode.node.features.run_defaults import task_timeout, with_defaults
+from meshnode.optimization.history import KIND as OPTIMIZATION
+from meshnode.optimization.optimizer import run_optimization
+from meshnode.optimization.options import OptimizeOptions
+from meshnode.optimization.promotion import Programs
+from meshnode.optimization.request import optimization_request
+from meshnode.programs.app import check_app
+from meshnode.programs.script_state import snapshots
+from meshnode.programs.tasks.run_code import RunCode
+from meshnode.programs.tasks.run_context import current_run, run_context
+from meshnode.programs.tasks.tool_calls import call_tool
+from meshnode.server.health import state_health, write_health
+from meshnode.server.mesh_runs import MeshRuns
+from meshnode.server.status.peer_handlers import register_status_handlers
+from meshnode.storage.runs import runs_in_mesh
+from meshnode.workers.deploy.initial_app import load_accepted, pushed_location
+from meshnode.workers.deploy.pinning import deployed_code
+
+if TYPE_CHECKING:
+    from meshnode.detached.api import DetachedRuns
+    from meshnode.evaluation.results import EvaluationResult
+    from meshnode.jobs.api import Jobs
+    from meshnode.models.service import Models
+    from meshnode.optimization.demos import Demos
+    from meshnode.optimization.results import OptimizationResult
+    from meshnode.pipelines import Pipeline, PipelineResult
+    from meshnode.programs.app import App
+    from meshnode.workers.ecosystems.service import Ecosystems
+
+log = structlog.get_logger("meshnode.node")
+
+
+class Node(CoreNode):
+    """A member of the mesh, for asyncio: `async with Node(Config(seeds=["host-a:7700"]), app=app) as node`.
+
+    Starting raises ConfigError (a port is taken or a setting is invalid), AppError (the app does not load) or JoinError
+    (no seed accepted the node), and leaves nothing open. `mesh` is the interface for internal components.
+    """
+
+    def __init__(
+        self, config: Config | None = None, *, app: App | str | None = None, identity: Identity | None = None
+    ) -> None:
+        """Create a node. app: an App or its location, "app:app". identity: a preloaded identity."""
+        if app is not None:
+            check_app(app)
+        super().__init__(config, identity=identity)
+        self.app = None if isinstance(app, str) else app
+        self._location = app if isinstance(app, str) else self.config.app
+        self.token = node_token(self.config.token_file)
+        register_secret(self.token)
+        self._http = NodeHttp(self.config) if self.config.http else None
+        self.shared_key = None if self._http is None else self._http.shared_key
+        self.programs = Programs(self.mesh, lambda: self.app, lambda name: task_timeout(self.app, self.config, name))
+        self.active_evaluations = ActiveEvaluations()
+        self._job_code: RunCode | None = None
+        self._job_tags: dict[str, str] = {}
+        self._payer = Payer(self.identity.node_id, self.mesh)
+        self.mesh.charge = self._payer.charge
+
+    async def _assemble(self, core: CoreAssembly) -> None:
+        if self.app is None and (location := self._location or pushed_location(self.config)) is not None:
+            await self._load_app(location)
+        self._parts = await Assembly(core, self.app, self._http, self, self._selection_scope).make()
+        self._lifetime.attach(self.models.lifetime)
+        MeshRuns(self, "peer").serve()
+        self.active_evaluations.publish(self.mesh.live)
+        if self._parts.http_listener is not None and self._http is not None:
+            register_status_handlers(self)
+            await self._http.serve(self, self._parts.http_listener, self.token, core.stack)
+
+    async def _join(self) -> None:
+        await super()._join()
+        if self.config.role == "client":
+            self._job_code = await job_code(self.mesh, self.app)
+            self.models.relay = job_relay(self.config, self.mesh, self.models)
+            if self.models.relay is not None:
+                self._payer.job, self._job_tags = os.environ[JOB_VARIABLE], job_tags()
+        elif job_relay(self.config, self.mesh, self.models) is not None:
+            log.warning("this node's work is not charged to the job that it runs in; give it the role 'client'")
+
+    async def _load_app(self, location: str) -> None:
+        """Load the app in a thread, then undo any changes it made to logging."""
+        try:
+            self.app = await load_accepted(self.config, location)
+        finally:
+            restore_logs()
+
+    # Properties and status.
+
+    @property
+    def model_key(self) -> str | None:
+        """The gateway's shared API key; None if it is switched off or the node serves no HTTP."""
+        return None if self.shared_key is None else self.shared_key.current()
+
+    @property
+    def enclosing_job(self) -> str:
+        """The id of the job that this client runs in, and that pays for its work; empty outside a job."""
+        return self._payer.job
+
+    @property
+    def ready(self) -> dict[str, Any]:
+        """The content of `--ready-file`."""
+        tls = self._http.tls if self._http else None
+        return {**super().ready, **({"tls_fingerprint": tls.fingerprint} if tls else {})}
+
+    def status(self) -> dict[str, Any]:
+        """Return the output of `meshnode status --json`. Nodes appear as ids; `leader` is None if unknown."""
+        evaluated = {"examples": self.active_evaluations.examples, "failed": self.active_evaluations.failed}
+        return {**super().status(), "evaluated": evaluated}
+
+    def health(self) -> dict[str, Any]:
+        """Each component by name, with a status of "ok", "degraded" or "failed"."""
+        status = self.status()
+        state = state_health(status)
+        state["storage"] = write_health(state["storage"], self._failed_writes.reasons(), self.config.data_dir)
+        if (freshness := self.mesh.state.freshness).divergence is not None:
+            state["consensus"] |= {"problem": freshness.problem, "diverged": True}
+        elif (problem := self._running().replication.missing_voters()) is not None:
+            state["consensus"].setdefault("problem", f"no leader: {problem}")
+        return {**self._running().health(), **state, "descriptors": file_descriptors.describe()}
+
+    def progress(self) -> list[dict[str, Any]]:
+        """Return the status of this node's running and recent evaluations, as plain values."""
+        return self.active_evaluations.describe()
+
+    @property
+    def demos(self) -> Demos:
+        """Demo selection by consensus: `await node.demos.select("qa", train, k=8)`."""
+        return self._running().demos
+
+    @property
+    def detached(self) -> DetachedRuns:
+        """Runs that outlive their client and coordinator: `run = await node.detached.evaluate("qa", examples)`."""
+        return self._running().detached
+
+    @property
+    def jobs(self) -> Jobs:
+        """Scripts that run in the mesh: `job = await node.jobs.submit("tune.py", budget_usd=20)`."""
+        return self._running().jobs
+
+    @property
+    def models(self) -> Models:
+        """The models of the whole mesh: `await node.models.chat("small", "Why is the sky blue?")`."""
+        return self._running().models
+
+    @property
+    def ecosystems(self) -> Ecosystems:
+        """Roles that work together: `await node.ecosystems.call("inference", {"question": "Why?"})`."""
+        return self._running().ecosystems
+
+    # Operations.
+
+    def tools(self) -> list[dict[str, Any]]:
+        """This node's tools: name, description, and parameters as JSON Schema; sorted by name."""
+        return [tool.listing() for _, tool in sorted(self.app.tools.items())] if self.app is not None else []
+
+    async def call_tool(self, peer: str, name: str, args: Mapping[str, Any], *, timeout_s: float = 30.0) -> Any:
+        """Call an `@app.tool` of a peer, or of this node, by its name or id.
+
+        Raises UnknownMethod, InvalidInput (it names the argument), MeshTimeout, Unreachable, or RemoteError.
+        """
+        async with self._lifetime.guard():
+            return await call_tool(self.mesh, peer, name, args, timeout_s=timeout_s)
+
+    async def evaluate(self, program: str, examples: Examples, **options: Unpack[EvaluateOptions]) -> EvaluationResult:
+        """Run every example through a program, on the mesh or locally, and score the predictions.
+
+        examples: a list, an iterator or an asynchronous iterator of mappings, or the path of a data file.
+        options: see `meshnode.EvaluateOptions`.
+
+        The result has the rows in input order. An example that times out is a failed row. Cancellation also cancels
+        tasks in flight.
+
+        Raises InvalidInput (a bad option or data set), Unreachable (no node to run it on), UnknownMethod (no such
+        program or metric), AppError (the program can't be built), BudgetUsedUp, and what `examples`, `on_row` or the
+        run store raise.
+        """
+        request = evaluation_request(program, await self._completed(program, options))
+        with self.active_evaluations.watch(program, request.on_progress) as note:
+            request = replace(request, on_progress=note)
+            async with self._run_scope("evaluate", program) as mesh:
+                return await run_evaluation(mesh, program, examples, request, Pins(self.mesh, self.variables))
+
+    async def race(
+        self, program: str, examples: Examples, variants: Mapping[str, Mapping[str, Any]], **options: Any
+    ) -> dict[str, EvaluationResult]:
+        """Evaluate several variants, dropping those that trail. Returns their results; a dropped one's is incomplete.
+
+        variants: the options of `evaluate` that differ, such as `model` or `state`, by label. options: the shared ones;
+        `on_progress` gets a `RaceProgress`.
+        """
+        on_progress = options.pop("on_progress", None)
+        given = {label: await self._completed(program, {**options, **own}) for label, own in variants.items()}
+        requests = {label: evaluation_request(program, one) for label, one in given.items()}
+        async with self._run_scope("race", program) as mesh:
+            pins = Pins(self.mesh, self.variables)
+            return await race_variants(mesh, program, examples, requests, pins, on_progress)
+
+    async def optimize(
+        self, program: str, examples: Examples, **options: Unpack[OptimizeOptions]
+    ) -> OptimizationResult:
+        """Look for the state with which a program scores best: instructions, demos, variables.
+
+        examples: the data that candidates are scored on. options: see `meshnode.OptimizeOptions`.
+
+        Raises InvalidInput (nothing to vary, unknown strategy), MeshError if every example fails because of a missing
+        key, model or file, BudgetUsedUp if even the base was not scored, and anything that `evaluate` raises.
+        """
+        request = optimization_request(program, await self._completed(program, options))
+        with self.active_evaluations.watch(program, request.on_progress, OPTIMIZATION) as note:
+            request = replace(request, on_progress=note)
+            async with self._run_scope("optimize", program) as mesh:
+                pins = Pins(self.mesh, self.variables)
+                return await run_optimization(mesh, program, examples, request, pins, self.models.ask)
+
+    async def run_pipeline(self, pipeline: Pipeline, inputs: Mapping[str, Any], **options: Any) -> PipelineResult:
+        """Run a graph of steps over the mesh, tracing each step as a span; see `meshnode.pipelines`."""
+        if not hasattr(pipeline, "run"):
+            raise InvalidInput(
+                f"the pipeline is a {type(pipeline).__name__}; give a meshnode.pipelines.Pipeline, or call a single "
+                "program by `ecosystems.call`"
+            )
+        mesh = self._view(None, ())
+        async with self._lifetime.guard():
+            return await pipeline.run(mesh, inputs, **{"span": lambda name, _: within(self.spans, name), **options})
+
+    @property
+    def _app_mesh(self) -> Mesh:
+        """The mesh for this process's app. Inside a job, hosts run that app from the job's files."""
+        return self._view(self._job_code, self.app.offered if self.app is not None else ())
+
+    def _view(self, code: RunCode | None, programs: Iterable[str]) -> Mesh:
+        return view_with_tags(view_for(self.mesh, code, programs), self._job_tags)
+
+    async def _mesh_for_run(self, program: str) -> Mesh:
+        """Return the view of the mesh in which a run keeps the code that it starts with."""
+        if self._job_code is not None and self.app is not None and program in self.app.offered:
+            taken = pack(await asyncio.to_thread(snapshots, self.app, [program]))
+            return self._view(replace(self._job_code, snapshots=taken), self.app.offered)
+        return self._view(current_run().code or await deployed_code(self.mesh, program), [program])
+
+    async def _completed(self, program: str, given: Mapping[str, Any]) -> dict[str, Any]:
+        if self._left.is_set():
+            raise Closed("this node is leaving; use another node")
+        return await with_defaults(MeshRuns(self, "local"), task_timeout(self.app, self.config, str(program)), given)
+
+    @asynccontextmanager
+    async def _selection_scope(
+        self, program: str, given: Mapping[str, Any]
+    ) -> AsyncIterator[tuple[Mesh, Mapping[str, Any]]]:
+        options = await self._completed(program, {**given, "runs": given.get("store")})
+        del options["runs"]  # a selection's argument of that name is a number
+        with run_context(job=JobSelections(self.mesh, self.app) if self._payer.job else None):
+            async with self._run_scope("select", program) as mesh:
+                yield mesh, options
+
+    @asynccontextmanager
+    async def _run_scope(self, operation: str, program: str) -> AsyncIterator[Mesh]:
+        with (
+            within(self.spans, f"{operation} {program}"),
+            self._failed_writes.active(),
+            runs_in_mesh(self.mesh_id),
+            run_context(job_sizes=job_sizes() if self._payer.job else None),
+            self._running().slots.scheduling(program),
+        ):
+            async with self._lifetime.guard():
+                yield await self._mesh_for_run(program)
+
+    def _running(self) -> NodeComponents:
+        return cast("NodeComponents", super()._running())

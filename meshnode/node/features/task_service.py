@@ -1,0 +1,529 @@
+"""Serves `RunTask`, `CallTool` and `Reload` from the local workers, and advertises their capacity."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import os
+import sys
+import time
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+from weakref import WeakSet
+
+import structlog
+from msgspec.structs import replace
+
+from meshnode.core.host.setup_advice import start_with
+from meshnode.core.logs import is_new_warning
+from meshnode.core.text.redaction import hide_in_text
+from meshnode.core.text.suggestions import did_you_mean
+from meshnode.core.tracing import SpanRecorder, await_within, within
+from meshnode.errors import AppError, Closed, InvalidInput, MeshError, NoWorker, UnknownMethod, Unreachable
+from meshnode.evaluation.scheduler.messages import HasDelayedTasks, RunTask, TaskReply
+from meshnode.jobs.replay.worker_gateway import WorkerGateways
+from meshnode.jobs.workspace import worker_variables
+from meshnode.mesh import Caller, Mesh, State
+from meshnode.models.limits.run_budget import note_budget
+from meshnode.models.service import Models
+from meshnode.models.worker_socket import SOCKET_VARIABLE
+from meshnode.node.features.code_pools import Workers
+from meshnode.node.features.job_client import is_in_job
+from meshnode.node.features.run_workers import RunWorkers
+from meshnode.programs.app import App
+from meshnode.programs.roles import Group
+from meshnode.programs.tasks.lanes import lane_suffix
+from meshnode.programs.tasks.model_requests import task_requests
+from meshnode.programs.tasks.observation import applying_cache_option
+from meshnode.programs.tasks.run_context import split_payer
+from meshnode.programs.tasks.tool_calls import ToolRouter
+from meshnode.state.notify_workers import VariablePusher
+from meshnode.usage import Tally, Use
+from meshnode.workers.deploy.build_check import check_builds
+from meshnode.workers.deploy.catch_up import CatchUp
+from meshnode.workers.deploy.initial_app import PendingApp
+from meshnode.workers.deploy.receiver import DEFAULT_APP, AppReceiver, open_app_store
+from meshnode.workers.deploy.reload import Reload, Reloaded
+from meshnode.workers.pool import Limits, ThreadPool, WorkerPool
+from meshnode.workers.process_host import ProcessHost
+from meshnode.workers.protocol import Task
+
+if TYPE_CHECKING:
+    from meshnode.cluster.security.keyring import KeyRing
+    from meshnode.core.config.node import Config
+
+log = structlog.get_logger("meshnode.tasks")
+
+
+class TaskService:
+    """Owns a node's worker pool. A client starts one lazily, when it first runs a task itself."""
+
+    def __init__(self, app: App | None, config: Config, mesh: Mesh, spans: SpanRecorder | None) -> None:
+        self._app = app
+        self._config = config
+        self._spans = spans
+        self._load: Callable[[int, int], None] | None = None
+        self._offer: Callable[[Iterable[str]], None] | None = None
+        self._price: Callable[[Iterable[Use]], None] = lambda _: None
+        self.transferred_at: Callable[[str], float] = lambda _: -math.inf  # see `Channel.transferred_at`
+        self._on_version: Callable[[str], None] | None = None
+        self._withdrawn = False
+        self._version = ""  # the advertised app version
+        # Thread workers see the current declarations; processes see those they loaded.
+        self._runs_own = app is not None and (config.workers == 0 or app.location is None)
+        self._offered: frozenset[str] = frozenset(app.offered) if app is not None else frozenset()
+        self._environment: Mapping[str, str] = {}
+        self._tools = ToolRouter(mesh, self.call_tool)
+        self._app_store = open_app_store(config, DEFAULT_APP if app is None else app.location)
+        self._folder = self._app_store.folder if self._app_store is not None else None
+        self._hosts: WeakSet[ProcessHost] = WeakSet()  # hosts that follow pushed apps
+        self._host: ProcessHost | None = None  # the pool's, if it is one of them
+        self._run_workers = RunWorkers(config, mesh, self._app_store, self._start_beside)
+        self._models = Tally()  # of all pools
+        self._receiver = AppReceiver(
+            mesh,
+            self._app_store,
+            self._load_from,
+            self._folders,
+            self._check_builds,
+            uses_default=config.app is None,
+            unload=self._stop_serving,
+        )
+        self._receiver.serve()
+        self.catch_up = CatchUp(mesh, self._receiver)
+        self._mesh = mesh
+        self._variables: State | None = None
+        self._read_variables: Callable[[], Mapping[str, Any]] = dict
+        self._pushing: VariablePusher | None = None  # pushes variables to the workers
+        self._pool: WorkerPool | None = None
+        self._starting: asyncio.Task[WorkerPool] | None = None
+        self._resizing: asyncio.Task[None] | None = None
+        self._own: asyncio.Task[WorkerPool] | None = None  # fallback thread pool
+        self._pushing_beside: VariablePusher | None = None
+        mesh.serve(Reload, self.reload)
+        mesh.serve(HasDelayedTasks, self._has_delayed_tasks)
+        self._offers = config.role == "node" and app is not None and config.workers > 0
+        self.workers = config.workers  # the target count
+
+    @property
+    def programs(self) -> tuple[str, ...]:
+        """The programs that this node advertises, sorted."""
+        return tuple(sorted(self._offered)) if self._offers else ()
+
+    async def start(
+        self,
+        load: Callable[[int, int], None],
+        environment: Mapping[str, str],
+        *,
+        offer: Callable[[Iterable[str]], None] | None = None,
+        models: Models | None = None,
+    ) -> None:
+        """Start the workers, if this node offers programs. Raises AppError if the app does not load.
+
+        load: receives (slots, busy) on each change. environment: extra variables for workers. offer: receives the
+        programs when a reload changes them. models: for the workers of jobs.
+        """
+        self._load, self._environment, self._offer = load, environment, offer
+        self._run_workers.environment = environment
+        if is_in_job():
+            self._environment = {**environment, **worker_variables(sys.argv)}
+        if models is not None:
+            self._run_workers.gateways = WorkerGateways(self._mesh, models, self._extend_timeouts)
+            models.job_backend = self._run_workers.gateways.backend_for
+        if self._offers and not self._is_awaited():
+            await self._started()
+
+    def _is_awaited(self) -> bool:
+        if self._app is None:
+            return False
+        return isinstance(self._app, PendingApp)
+
+    def on_version(self, callback: Callable[[str], None]) -> None:
+        """Register a callback for the workers' app version, called now and on each change."""
+        self._on_version = callback
+        self.advertise()
+
+    def advertise(self) -> None:
+        """Advertise the current load, and the programs and app version if they changed."""
+        if self._load is None:
+            return
+        beside = sum(pool.busy for pool in self._run_workers.pools.pools)
+        if not self._offers or self._pool is None:
+            if self._config.accept_apps is not None:  # it has slots for shipped code
+                self._load(0 if self._withdrawn else self.workers * self._config.worker_threads, beside)
+            return
+        self._load(0 if self._withdrawn else self._pool.slots, self._pool.taken + beside)
+        if self._pool.programs() != self._offered:
+            self._offered = self._pool.programs()
+            if self._offer is not None:
+                self._offer(self._offered)
+        versions = self._pool.versions  # several during a reload, none without a worker
+        if self._on_version is not None and len(versions) == 1 and versions[0] != self._version:
+            self._version = versions[0]
+            self._on_version(self._version)
+
+    async def reload(self, _: Reload, __: Caller) -> Reloaded:
+        """Reload the app in all workers. See `Reload` for errors."""
+        if not self._offers or self._app is None:
+            raise InvalidInput(f"this node runs no programs; {start_with('--app MODULE:ATTR --workers 1', 'one')}")
+        if self._app.location is None:
+            raise InvalidInput(
+                "this node's app was defined in its own process, not loaded from a file; change it there"
+            )
+        pool = self._pool or await self._started()
+        await pool.reload()
+        return Reloaded(pool.version, sorted(pool.programs()))
+
+    async def _load_from(self, folder: Path | None) -> Reloaded:
+        """Switch to the app in a folder, unless it does not load. None is the local app, if there is one.
+
+        The replaced workers finish their tasks, and go on serving the runs that started with their code.
+        """
+        app = self._app or PendingApp(DEFAULT_APP)
+        host, workers = ProcessHost(app.location or "", self._environment, folder=folder), None
+        try:
+            if folder is not None or self._config.app is not None:
+                workers = await self._start_workers(app, host)
+        except AppError as error:
+            if folder is not None:
+                raise
+            log.warning("this node is waiting for an app: `meshnode app push`", why=str(error))
+        await self._switch(folder, None if workers is None else (app, host, workers))
+        return Reloaded("", []) if workers is None else Reloaded(workers.pool.version, sorted(workers.pool.programs()))
+
+    async def _stop_serving(self) -> None:
+        await self._switch(self._folder, None)
+
+    async def _switch(self, folder: Path | None, loaded: tuple[App, ProcessHost, Workers] | None) -> None:
+        before, old_host, old_pool, old_pushing = self._folder, self._host, self._pool, self._pushing
+        if old_host is not None:
+            self._hosts.discard(old_host)
+        self._set_folder(folder)
+        if loaded is None:
+            self._unload()
+        else:
+            app, host, workers = loaded
+            self._app, self._offers = app, True
+            self._hosts.add(host)
+            self._host, self._pool, self._pushing = host, workers.pool, workers.pushing
+        self.advertise()
+        if old_host is not None and old_pool is not None:
+            await self._run_workers.retire(before, old_host, Workers(old_pool, old_pushing))
+
+    async def _check_builds(self, folder: Path) -> None:
+        app = self._app or PendingApp(DEFAULT_APP)
+        host = ProcessHost(app.location or "", self._environment, folder=folder)
+        await check_builds(self._mesh, app, host)
+
+    def _unload(self) -> None:
+        """Stop offering programs."""
+        self._host = self._pool = self._pushing = self._starting = None
+        self._app = None if self._config.app is None else PendingApp(self._config.app)
+        self._offered, self._version = frozenset(), ""
+        if self._offer is not None and self._on_version is not None:
+            self._offer(())
+            self._on_version("")
+
+    def _set_folder(self, folder: Path | None) -> None:
+        self._folder = folder
+        for host in self._hosts:
+            host.folder = folder
+
+    def _folders(self) -> set[Path]:
+        return {folder for host in self._hosts for folder in host.folders()} | self._run_workers.folders()
+
+    def new_host(self) -> ProcessHost | None:
+        """Return a worker host that follows pushed apps, or None if pushes are disabled."""
+        if self._app_store is None or self._app is None or self._app.location is None:
+            return None
+        host = ProcessHost(self._app.location, self._environment, folder=self._folder)
+        self._hosts.add(host)
+        return host
+
+    @property
+    def ecosystems(self) -> Mapping[str, Group]:
+        """The ecosystems that the workers have loaded, by name."""
+        if self._pool is not None and not self._runs_own:
+            return self._pool.ecosystems
+        return self._app.ecosystems if self._app is not None else {}
+
+    @property
+    def needs_variables(self) -> bool:
+        """Whether the app declares variables, or may have been replaced by a pushed one that does."""
+        return self._app is not None and (bool(self._app.variables) or self._app_store is not None)
+
+    @property
+    def may_resize(self) -> bool:
+        """Whether the pool consists of processes and can be resized."""
+        return self._offers and not self._runs_own and self._pool is not None
+
+    def resize(self, workers: int) -> None:
+        """Resize the pool in the background."""
+        self.workers = workers
+        if self._resizing is None or self._resizing.done():
+            self._resizing = asyncio.get_running_loop().create_task(self._resize())
+
+    async def _resize(self) -> None:
+        had = 0
+        while self._pool is not None and had != self.workers:  # it may have changed while waiting for a reload
+            had = self.workers
+            try:
+                await self._pool.resize(had)
+            except Closed:
+                return  # this node is leaving
+
+    async def run(self, message: RunTask, caller: Caller) -> TaskReply:
+        """Run one task. See `RunTask` for errors."""
+        if message.run_id:
+            note_budget(self._mesh, message.run_id, message.has_budget)
+        if message.code is not None:
+            beside = self._run_workers.select(message.code, message.run_id, caller.peer, self._folder, self._pool)
+            if beside is not None:
+                async with beside as workers:
+                    if workers.pushing is not None:
+                        await workers.pushing.prepare(message.after, is_required=True)
+                    return await self._run_in(workers.pool, message, caller)
+        # A client runs its current declarations; a node runs those it advertised.
+        is_live = self._app is not None and (self._runs_own or not self._offers)
+        programs = self._app.offered if self._app is not None and is_live else self._offered
+        if self._receiver.problem and self._pool is None:
+            raise UnknownMethod(self._receiver.problem)
+        if self._app is None or message.program not in programs:
+            raise self._unknown(message.program, programs)
+        is_job = message.code is not None and message.code.is_job
+        if is_job and self._run_workers.gateways is not None:
+            with suppress(MeshError):  # only to learn of held requests
+                await self._run_workers.gateways.join(split_payer(message.run_id)[0])
+        try:
+            pool = self._pool or await self._started()
+            if not self._runs_own and is_live and self._needs_fallback_pool(message, pool):
+                pool = await self._fallback_pool()
+            return await self._run_own_app(pool, message, caller)
+        except (AppError, UnknownMethod) as error:
+            if not is_job:
+                raise
+            if is_new_warning(warning := f"{message.program} runs in the script's own process: {error}"):
+                log.warning(warning)
+        # Only threads see what the main block of the job's script has set up.
+        os.environ[SOCKET_VARIABLE] = self._environment[SOCKET_VARIABLE]  # for `session.models`
+        return await self._run_own_app(await self._fallback_pool(), message, caller)
+
+    async def _run_own_app(self, pool: WorkerPool, message: RunTask, caller: Caller) -> TaskReply:
+        for pushing in (self._pushing, self._pushing_beside):
+            if pushing is not None:
+                await pushing.prepare(message.after, is_required=self.needs_variables)
+        return await self._run_in(pool, message, caller)
+
+    async def _run_in(self, pool: WorkerPool, message: RunTask, caller: Caller) -> TaskReply:
+        span = None if self._spans is None else self._spans.begin(f"task {message.program}")
+        task = Task(
+            program=message.program,
+            inputs=message.example,
+            id=message.run_id,
+            state=message.state,
+            metric=message.metric,
+            timeout_s=message.timeout_s,
+            attempt=message.attempt,
+            caller=caller.peer,
+            session=message.session,
+            variables=message.variables,
+            depth=message.depth,
+            mark=lane_suffix(message.lane),
+            user=message.user,
+            accounted=message.accounted,
+            options=message.options,
+            snapshots=b"" if message.code is None else message.code.snapshots,
+            trace=None if span is None else {"trace": span.trace, "span": span.id},
+        )
+        running = asyncio.ensure_future(pool.run(task))
+        asyncio.get_running_loop().call_soon(self.advertise)  # after this tick's tasks have taken their slots
+        try:
+            with applying_cache_option(message.run_id, message.options):
+                result = await (running if span is None else await_within(span, running))
+        except NoWorker as error:
+            raise Unreachable(str(error)) from None  # not the task's fault: retry on another node
+        finally:
+            self.advertise()
+        if span is not None:
+            span.record_child(f"run {message.program}", result.seconds, worker=str(result.worker))
+        if result.account is not None:
+            self._price(result.account.uses)
+        is_paid = result.is_paid or (message.code is not None and message.code.is_job)  # only its gateway knows
+        return replace(result, version=pool.version_of(result.worker), is_paid=is_paid)
+
+    def _extend_timeouts(self, run_id: str, seconds: float) -> None:
+        fallback = [self._own.result()] if self._own is not None and self._own.done() else []
+        for pool in (*self._pools(), *fallback):
+            pool.extend_timeouts(run_id, seconds)
+
+    def _has_delayed_tasks(self, message: HasDelayedTasks, caller: Caller) -> bool:
+        is_waiting = self._run_workers.pools.is_starting or any(pool.busy > pool.slots for pool in self._pools())
+        delayed_at = max(task_requests.last_wait_at, self.transferred_at(caller.peer))
+        return is_waiting or time.monotonic() - delayed_at < message.within_s
+
+    def _pools(self) -> list[WorkerPool]:
+        return [*([] if self._pool is None else [self._pool]), *self._run_workers.pools.pools]
+
+    def _unknown(self, program: str, programs: frozenset[str]) -> UnknownMethod:
+        if self._app is None and self._config.role == "client":
+            return UnknownMethod(
+                f"this client has no app to run it; connect(…, app=app), or {start_with('--app MODULE:ATTR', 'a node')}"
+            )
+
+        known = ", ".join(sorted(programs)) if self._app else "none, it was started without --app"
+        hint = did_you_mean(program, programs, end=" ")
+        whose = "this app" if self._config.role == "client" else "this node"
+        return UnknownMethod(f"{whose} has no program {program!r}; {hint}its programs: {known}")
+
+    def _needs_fallback_pool(self, message: RunTask, pool: WorkerPool) -> bool:
+        """Whether the program, or the metric, was declared outside of the modules that worker processes load."""
+        assert self._app is not None, "it has the program"
+        metric = self._app.metrics.get(message.metric or "")
+        is_script = (self._app.location or "").rpartition(":")[0].endswith(".py")
+        return message.program not in pool.programs() or (
+            getattr(metric, "__module__", None) == "__main__" and not is_script
+        )
+
+    async def _fallback_pool(self) -> WorkerPool:
+        """Return the fallback thread pool, for declarations that worker processes cannot import."""
+        if self._own is None:
+            self._own = asyncio.get_running_loop().create_task(self._open_fallback_pool())
+        return await asyncio.shield(self._own)
+
+    async def _open_fallback_pool(self) -> WorkerPool:
+        assert self._app is not None, "it has the program"
+        pool = ThreadPool(self._app, threads=self._config.worker_threads, on_tool_call=self._tools.route)
+        await pool.start()
+        if self._variables is not None:
+            self._pushing_beside = VariablePusher(self._variables, self._read_variables, pool.set_variables)
+        return pool
+
+    async def call_tool(self, name: str, args: Mapping[str, Any], *, timeout_s: float = 30.0) -> Any:
+        """Call a local tool in a worker. See `WorkerPool.call_tool` for errors."""
+        live = self._app.tools if self._app is not None else {}
+        tools = self._pool.tools() if self._pool is not None and not self._runs_own else frozenset(live)
+        if self._app is None or name not in tools:
+            known = ", ".join(sorted(tools)) if self._app else "none, it was started without --app"
+            raise UnknownMethod(f"this node has no tool {name!r}; its tools: {known or 'none'}")
+        if self._runs_own:
+            live[name].check(args)  # reject invalid arguments without using a worker
+        pool = self._pool or await self._started()
+        with within(self._spans, f"tool {name}"):
+            return await pool.call_tool(name, args, timeout_s=timeout_s)
+
+    def decrypt_with(self, keys: KeyRing | None) -> None:
+        """Set the keys that open the settings of shipped projects."""
+        self._run_workers.keys = keys
+
+    def price_by(self, price: Callable[[Iterable[Use]], None]) -> None:
+        """Set the callback that prices a task's model usage."""
+        self._price = price
+
+    def follow(self, state: State, read: Callable[[], Mapping[str, Any]]) -> None:
+        """Push the variables that `read` gives to the workers, now and after each change; later runs see them."""
+        self._variables, self._read_variables = state, read
+        if self._pool is not None:
+            self._pushing = VariablePusher(state, read, self._pool.set_variables)
+
+    def statistics(self) -> dict[str, Any]:
+        """Return the pool's statistics and health; empty if there is no pool.
+
+        trouble: why it accepts no work. problem: build errors of individual programs.
+        """
+        if self._pool is None:
+            if self._receiver.problem:
+                return {"status": "degraded", "problem": hide_in_text(self._receiver.problem)}
+            waits = "no app runs here yet; deploy one with `meshnode app push`"
+            return {"status": "degraded", "problem": waits} if self._is_awaited() else {}
+        stats, trouble = self._pool.statistics(), self._pool.trouble
+        stats["unbuilt"] = {name: hide_in_text(why) for name, why in stats["unbuilt"].items()}
+        problem = "; ".join(stats["unbuilt"].values())
+        status = "degraded" if trouble or problem or stats["given_up"] else "ok"
+        return {"status": status, "trouble": trouble or None, "problem": problem or None, **stats}
+
+    def models(self) -> list[dict[str, Any]]:
+        """Return the cumulative model usage of this node's programs."""
+        return self._models.describe()
+
+    def withdraw(self) -> None:
+        """Advertise no slots: peers send no more tasks, but keep waiting for those that run here."""
+        self._withdrawn = True
+        self.advertise()
+
+    async def drain(self, timeout_s: float) -> None:
+        """Stop accepting tasks and wait for the running ones."""
+        await asyncio.gather(*(pool.drain(timeout_s) for pool in self._pools()))
+
+    async def close(self) -> None:
+        """Stop the workers."""
+        await self._receiver.close()
+        await self._run_workers.pools.close()
+        if self._run_workers.gateways is not None:
+            await self._run_workers.gateways.close()
+        for pushing in (self._pushing, self._pushing_beside):
+            if pushing is not None:
+                pushing.stop()
+        if self._own is not None:
+            with suppress(MeshError):  # the startup failure was already reported
+                await (await self._own).close()
+        for task in (self._starting, self._resizing):
+            if task is not None:
+                task.cancel()
+                await asyncio.wait([task])
+        if self._pool is not None:
+            await self._pool.close()
+
+    async def _started(self) -> WorkerPool:
+        # Concurrent first tasks all wait for the same startup.
+        if self._starting is None or (self._starting.done() and self._pool is None):
+            self._starting = asyncio.get_running_loop().create_task(self._open())
+        return await asyncio.shield(self._starting)
+
+    async def _open(self) -> WorkerPool:
+        assert self._app is not None
+        self._host = self.new_host()
+        workers = await self._start_workers(self._app, self._host)
+        self._pool, self._pushing = workers.pool, workers.pushing
+        return workers.pool
+
+    def _is_client(self, node_id: str) -> bool:
+        return any(one.node_id == node_id and one.role == "client" for one in self._mesh.members())
+
+    async def _start_beside(self, host: ProcessHost) -> Workers:
+        return await self._start_workers(App(), host)
+
+    async def _start_workers(self, app: App, host: ProcessHost | None) -> Workers:
+        async def on_tool_call(name: str, args: dict[str, Any], task: Task) -> Any:
+            # A node's tools are those of its current app, so other code uses its own unless a client owns the session.
+            if pool is self._pool or self._is_client(task.caller):
+                return await self._tools.route(name, args, task)
+            return await pool.call_tool(name, args, timeout_s=task.timeout_s)
+
+        memory_mb = self._config.worker_memory_mb
+        pool = WorkerPool(
+            app,
+            workers=self.workers,
+            threads=self._config.worker_threads,
+            limits=Limits(memory_limit_bytes=memory_mb * 2**20 if memory_mb else None),
+            on_tool_call=on_tool_call,
+            on_change=self.advertise,
+            host=host,
+            environment=self._environment,
+        )
+        pool.models = self._models
+        pool.unbuilt.is_logged = not _runs_own_tasks(self._config)
+        try:
+            await pool.start()
+        except BaseException:
+            await pool.close()
+            raise
+        if self._variables is None:
+            return Workers(pool, None)
+        return Workers(pool, VariablePusher(self._variables, self._read_variables, pool.set_variables))
+
+
+def _runs_own_tasks(config: Config) -> bool:
+    """Whether the node serves only itself: a client, or a standalone node that peers cannot find."""
+    return config.role == "client" or not (config.seeds or config.port or config.http)
