@@ -320,8 +320,6 @@ def test_rules_detect_violations(tmp_path: Path) -> None:
     bad, good = tmp_path / "bad.py", tmp_path / "good.py"
     bad.write_text("import meshnode.node.core\nfrom channels import spec\n")
     good.write_text("import meshnodes\n")
-    assert offenders([bad, good], "meshnode", "channels") == {
-        str(bad): {"meshnode.node.core", "channels.spec"}
-    }
+    assert offenders([bad, good], "meshnode", "channels") == {str(bad): {"meshnode.node.core", "channels.spec"}}
     with pytest.raises(AssertionError, match="nowhere is not there"):
         modules("nowhere")

@@ -77,8 +77,6 @@ async def test_startup_tolerates_a_redis_outage_but_not_a_wrong_password(
 
     async with client.Redis.from_url(own_redis.url) as server:
         await server.config_set("requirepass", "right-horse")
-        monkeypatch.setattr(
-            "meshnode.node.core.state_backend.CONNECT_TIMEOUT_S", 60
-        )  # now it will answer
+        monkeypatch.setattr("meshnode.node.core.state_backend.CONNECT_TIMEOUT_S", 60)  # now it will answer
     with pytest.raises(meshnode.ConfigError, match="rejected these credentials"):
         await nodes.start("two", variables_url=own_redis.url.replace("//", "//:wrong@"))
