@@ -88,7 +88,7 @@ def _attempt(original: Callable[..., Any], lm: Any, call: Any, engine: Any, *arg
     while admission is not None:
         send = _Send(node, lm, admission, *args[-2:])
         with send.watched():
-            original(lm, dspy_wire.lowered(call, engine, admission.output_limit), engine, *args)
+            original(lm, *dspy_wire.lowered(admission.output_limit, call, engine, *args))
         with send.concluded() as settled:
             send.next = wait_for(settled)
         admission = send.next
@@ -104,7 +104,7 @@ async def _aattempt(original: Callable[..., Any], lm: Any, call: Any, engine: An
     while admission is not None:
         send = _Send(node, lm, admission, *args[-2:])
         with send.watched():
-            await original(lm, dspy_wire.lowered(call, engine, admission.output_limit), engine, *args)
+            await original(lm, *dspy_wire.lowered(admission.output_limit, call, engine, *args))
         with send.concluded() as settled:
             send.next = await asyncio.shield(asyncio.wrap_future(settled))
         admission = send.next
@@ -146,7 +146,7 @@ def _as_inner_run() -> Iterator[None]:
 
 def _request_admission(node: NodeServices, lm: Any, call: Any, *args: Any) -> Future[Admission | None]:
     described = Call(str(lm.model), *dspy_wire.request_of(call, *args), origin=dspy_provider.current_origin())
-    return node.submit(node.admit(DirectRequest(described, server_of(lm), dspy_wire.may_lower(lm, call))))
+    return node.submit(node.admit(DirectRequest(described, server_of(lm), dspy_wire.may_lower(lm, call, *args))))
 
 
 @contextmanager
@@ -210,7 +210,7 @@ class _Send:
             yield settled
         if self.next is not None:
             del self._results[self._earlier :]
-            self._state.result, self._state.retry_blocked = None, False
+            vars(self._state).update(vars(type(self._state)()))  # its fields differ between DSPy's versions
         elif is_cut:
             raise dspy.LMServerError("the node stopped before the response was complete", model=self._lm.model)
         elif self._error is not None:

@@ -42,11 +42,8 @@ def request_of(call: Any, engine: Any, *args: Any) -> tuple[Form, bytes]:
     """Return the format and the body of the request that an engine sends. The arguments are those of an attempt."""
     from dspy.clients.backend_selection import CLIENT_KEYS
     from dspy.clients.lm15_boundary import history_messages, request_kwargs
-    from dspy.lm15 import Request
 
-    # DSPy 3.4 prepares most calls in OpenAI's format, and converts them only for engines other than LiteLLM.
-    request = next((one for one in (call.request, *args) if isinstance(one, Request)), None)
-    if request is None:
+    if (request := _request_in(call, *args)) is None:
         fields = {name: value for name, value in call.legacy.items() if name not in CLIENT_KEYS}
     else:
         try:
@@ -63,21 +60,41 @@ def request_of(call: Any, engine: Any, *args: Any) -> tuple[Form, bytes]:
     return form, msgspec.json.encode(fields, enc_hook=repr)
 
 
-def may_lower(lm: Any, call: Any) -> bool:
-    """Return whether `lowered` applies to a call, and its response stays unseen until it has ended."""
-    is_usual = call.request is not None and isinstance(lm.engine, str) and dspy.settings.send_stream is None
-    return is_usual and "max_" not in repr(call.request.config.extensions)
+def _request_in(call: Any, *args: Any) -> Any:
+    """Return an attempt's `Request`, or None if it sends `call.legacy`.
+
+    DSPy 3.4 prepares most calls in OpenAI's format, and converts them only for engines other than LiteLLM.
+    """
+    from dspy.lm15 import Request
+
+    return next((one for one in (call.request, *args) if isinstance(one, Request)), None)
 
 
-def lowered(call: Any, engine: Any, tokens: int | None) -> Any:
-    """Return a call whose request to the provider has this output limit, or else the same call."""
+def may_lower(lm: Any, call: Any, *args: Any) -> bool:
+    """Return whether `lowered` applies to an attempt, and its response stays unseen until it has ended."""
+    if not isinstance(lm.engine, str) or dspy.settings.send_stream is not None:
+        return False
+    if (request := _request_in(call, *args)) is not None:
+        return "max_" not in repr(request.config.extensions)
+    is_usual = call.managed and call.n == 1 and lm.model_type == "chat"
+    return is_usual and "max_" not in repr(call.legacy.get("extra_body"))
+
+
+def lowered(tokens: int | None, call: Any, *args: Any) -> tuple[Any, ...]:
+    """Return an attempt's arguments, changed so that the provider gets this output limit, if there is one."""
     if tokens is None:
-        return call
+        return call, *args
+    request = _request_in(call, *args)
 
-    def at_most(limit: int) -> Any:
-        return replace(call, request=replace(call.request, config=replace(call.request.config, max_tokens=limit)))
+    def at_most(limit: int) -> tuple[Any, ...]:
+        if request is None:
+            name = "max_completion_tokens" if "max_completion_tokens" in call.legacy else "max_tokens"
+            return replace(call, legacy=call.legacy | {name: limit}), *args
+        changed = replace(request, config=replace(request.config, max_tokens=limit))
+        prepared = replace(call, request=changed) if call.request is request else call
+        return prepared, *(changed if one is request else one for one in args)
 
-    sent = profile_of(Call("", *request_of(at_most(tokens), engine))).max_output or tokens
+    sent = profile_of(Call("", *request_of(*at_most(tokens)))).max_output or tokens
     return at_most(2 * tokens - sent)  # for Claude, DSPy adds the budget for thinking
 
 

@@ -14,6 +14,7 @@ from meshnode.models.request_types import Origin
 from tests.meshnode.integrations.dspy.test_same_charge import meter_on
 from tests.meshnode.models.limits.test_ample_budget import LONGEST, set_budget, vendor  # noqa: F401
 from tests.meshnode.models.test_mesh import mesh
+from tests.support.lazy import openai
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.xdist_group("dspy"), pytest.mark.filterwarnings("ignore")]
@@ -41,6 +42,7 @@ async def ask_all(lm, lengths, is_async):
 @pytest.mark.parametrize("is_async", [False, True])
 @pytest.mark.parametrize("engine", ["lm15", pytest.param("litellm", marks=pytest.mark.slow)])
 async def test_requests_run_together_and_a_cut_one_is_sent_again(node, vendor, engine, is_async):  # noqa: F811
+    assert openai.OpenAI  # DSPy 3.4 fails to import LiteLLM unless this package is loaded
     lengths = [*[200] * 15, 40_000]
     await set_budget([node], 2, "program p")
     vendor.is_open.clear()
