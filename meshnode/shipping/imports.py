@@ -14,6 +14,7 @@ from dataclasses import dataclass, field
 from enum import IntEnum
 from pathlib import Path
 
+from meshnode.core.python_source import parse_source
 from meshnode.core.text.text_files import read_leniently
 
 MAX_SOURCE_BYTES = 4 << 20
@@ -73,11 +74,11 @@ def _parse(file: Path) -> list[ast.stmt]:
     """Parse a file. Of one with magics or a newer Python's syntax, parse the import lines, as if in a branch."""
     source = read_source(file)
     with warnings.catch_warnings(action="ignore"), suppress(SyntaxError, ValueError, RecursionError, MemoryError):
-        return ast.parse(source).body
+        return parse_source(source).body
     statements = []
     for line in _STATEMENT.findall(source):
         with suppress(SyntaxError):
-            statements += ast.parse(f"if True: {line}").body
+            statements += parse_source(f"if True: {line}").body
     return statements
 
 

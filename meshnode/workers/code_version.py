@@ -19,6 +19,7 @@ from functools import cache, lru_cache
 from pathlib import Path
 from types import ModuleType
 
+from meshnode.core.python_source import parse_source
 from meshnode.programs.app_import import MAIN_AGAIN
 
 _OWN_PACKAGES = ("meshnode", "channels", "consensus", "__main__")  # the last is the worker's own module
@@ -62,7 +63,7 @@ def _standard_library() -> frozenset[Path]:
 def _imported_by(path: Path) -> set[str]:
     """Return the packages that a source file imports, including lazy imports."""
     try:
-        tree = ast.parse(path.read_bytes())
+        tree = parse_source(path.read_bytes())
     except (OSError, SyntaxError, ValueError):  # it was changed since it was loaded
         return set()
     names = []

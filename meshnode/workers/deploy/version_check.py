@@ -18,6 +18,7 @@ from types import ModuleType
 
 import structlog
 
+from meshnode.core.python_source import parse_source
 from meshnode.programs.app import App, load_app
 from meshnode.programs.app_import import MAIN_AGAIN
 from meshnode.workers.code_version import is_user_code, loaded_version, source_of
@@ -98,7 +99,7 @@ def _imports(module: ModuleType) -> Iterator[str]:
     if path is None:
         return
     try:
-        tree = ast.parse(path.read_bytes())
+        tree = parse_source(path.read_bytes())
     except (OSError, SyntaxError, ValueError):  # it was changed since it was loaded
         return
     for node in ast.walk(tree):
