@@ -10,6 +10,7 @@ import shutil
 import socket
 import subprocess
 import sys
+from collections import defaultdict
 from contextlib import ExitStack
 from pathlib import Path
 
@@ -19,7 +20,10 @@ from tests.docs.pages import ROOT, blocks
 from tests.support.ports import free_base
 from tests.support.waiting import wait_until
 
-GUIDES = "core first-job paused-job three-hosts sweep select-demos share-a-gpu deploy team-budget upgrade-and-restore"
+GUIDES = (
+    "one-machine core first-job paused-job three-hosts sweep select-demos share-a-gpu deploy team-budget "
+    "upgrade-and-restore"
+)
 TESTED_ELSEWHERE = "optimize testing kubernetes slurm"  # test_tutorial.py, e2e/test_testing_cluster.py, tests/deploy
 
 
@@ -33,6 +37,7 @@ class Reader:
         self.root, self.stack, self.shells, self.token = root, stack, {}, ""
         self.folder = Path(shutil.copytree(ROOT / "examples/tickets", root / "tickets"))
         self.ports = {"8000": free_base(), "8001": free_base()}
+        self.base_ports = defaultdict(free_base)
 
     def shell(self, host):
         if host not in self.shells:
@@ -44,7 +49,8 @@ class Reader:
                 "MESHNODE_DISCOVER_MODELS": "false",
                 "LANG": "C.UTF-8",
             }
-            self.stack.callback(subprocess.run, ["meshnode", "down"], env=self.shells[host], capture_output=True)
+            for stop in (["meshnode", "down"], ["meshnode", "cluster", "down"]):
+                self.stack.callback(subprocess.run, stop, env=self.shells[host], capture_output=True)
         return self.shells[host]
 
     def type(self, line):
@@ -52,7 +58,7 @@ class Reader:
         command = re.sub("|".join(self.ports), lambda port: str(self.ports[port[0]]), command)
         command = command.replace("TOKEN", self.token)
         if "--accept-apps" in command:
-            command += f" --port {free_base()} --bind 127.0.0.1"
+            command += f" --port {self.base_ports[host]} --bind 127.0.0.1"
         where = {"cwd": self.folder, "env": self.shell(host)}
         if command.startswith("export "):
             where["env"].update(one.split("=") for one in command.split()[1:])

@@ -26,7 +26,7 @@ KNOWN = (
 )
 #: Errors about modules that the reader supplies.
 OWN = re.compile(r'module named "app"|missing-imports')
-RUN = ("variables.md", "handlers.md")
+RUN = ("variables.md", "channels.md")
 #: Values in the audit log that look like attributes of `app`.
 AUDIT_ACTIONS = {"app.push", "app.rollback", "app.reload"}
 
@@ -92,7 +92,7 @@ async def test_page_examples_print_the_documented_output(
 ) -> None:
     """A trailing comment gives a line's expected output."""
     (page,) = (page for page in PAGES if page.name == name)
-    apps = [block for block in python(page) if "meshnode.App()" in block.text]
+    apps = [block for block in python(page) if "meshnode.App()" in block.text or block.text.startswith("@app.")]
     module = f"app_of_{page.stem}"
     app = "\n".join(block.text for block in apps) or "import meshnode; app = meshnode.App()"
     (tmp_path / f"{module}.py").write_text(app)
