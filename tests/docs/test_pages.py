@@ -40,7 +40,7 @@ def test_every_link_leads_to_a_file_or_a_heading() -> None:
 
 def test_guides_link_only_to_benchmarks_that_have_figures() -> None:
     """A section has figures if a cell of a table starts with a number. Only overviews link to the whole page."""
-    benchmarks, overviews = ROOT / "docs/benchmarks.md", {"README.md", "CONTRIBUTING.md", "joining.md"}
+    benchmarks, overviews = ROOT / "docs/benchmarks.md", {"README.md", "CONTRIBUTING.md", "install.md"}
     with_figures = {
         anchor
         for anchor, body in sections(benchmarks).items()

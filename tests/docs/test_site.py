@@ -38,7 +38,7 @@ def test_the_package_and_the_docs_name_one_version() -> None:
     version = meshnode.__version__
     assert tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["version"] == version
     assert re.findall(r"^## (\d\S+)", (ROOT / "CHANGELOG.md").read_text(), re.MULTILINE)[0] == version
-    assert f"meshnode-{version}-" in (DOCS / "joining.md").read_text()
+    assert f"meshnode-{version}-" in (DOCS / "install.md").read_text()
 
 
 def test_every_table_column_has_a_header() -> None:
