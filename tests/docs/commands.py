@@ -36,7 +36,7 @@ these that applies:
 | a node on this machine | its HTTP API; among several meshes, the saved one |
 | the saved mesh, whose node is stopped | a temporary client |
 
-- For `--node` on another machine, see [operating.md](operating.md#ports-and-addresses). `--tls-ca FILE` names the
+- For `--node` on another machine, see [networks](sites.md#ports-and-addresses). `--tls-ca FILE` names the
   issuer of its certificate.
 - If several nodes of the mesh run here, `status`, `health` and `tools` show the first and name it. A command that
   changes one node, such as `leave`, needs `--node`.

@@ -14,8 +14,8 @@ from tests.docs.pages import ROOT, readme_blocks
 from tests.e2e.conftest import PATIENCE_S
 from tests.support.waiting import wait_until
 
-_, INSTALL, THREE_WAYS = readme_blocks("meshnode")
-BY_INVITATION, BY_SEED, IN_DOCKER = THREE_WAYS.split("\n\n")
+INSTALL, FIRST_TRY = readme_blocks("meshnode")
+BY_SEED, IN_DOCKER, BY_INVITATION = readme_blocks("Running a mesh")[0].split("\n\n")
 (VARIABLE,) = readme_blocks("Sharing a variable")
 MODEL, APP, SELECT, LOAD = readme_blocks("Selecting demos")
 SCRIPT, _COMMANDS = readme_blocks("Running a script")

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tests.docs.pages import ROOT
+from tests.docs.pages import ROOT, code
 
 
 def test_the_first_screen_names_the_design_and_the_commands() -> None:
@@ -10,4 +10,10 @@ def test_the_first_screen_names_the_design_and_the_commands() -> None:
     text = " ".join(screen)
     assert [term for term in ("ZeroMQ", "gossip", "Raft", "meshnode join", "--seed") if term not in text] == []
     commands = {line.partition("#")[0].strip() for line in screen}
-    assert {"make demo", "make test", "docker/up 2"} <= commands
+    assert {"make demo", "make test", "meshnode cluster up", "docker/up 2"} <= commands
+
+
+def test_the_named_source_folders_exist() -> None:
+    folders = [one.text for one in code(ROOT / "README.md") if one.text.endswith("/")]
+    assert "channels/" in folders
+    assert [name for name in folders if not (ROOT / name).is_dir()] == []

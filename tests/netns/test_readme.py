@@ -20,6 +20,7 @@ from tests.docs.pages import ROOT, blocks
 from tests.docs.readme_tour import (
     BY_INVITATION,
     BY_SEED,
+    FIRST_TRY,
     INSTALL,
     MODEL,
     OPTIMIZE,
@@ -35,7 +36,7 @@ from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.netns, pytest.mark.xdist_group("netns"), pytest.mark.timeout(900)]
 
-THREE_HOSTS = next(one.text for one in blocks(ROOT / "docs/joining.md") if "gpu-box$" in one.text)
+THREE_HOSTS = next(one.text for one in blocks(ROOT / "docs/operating.md") if "gpu-box$" in one.text)
 
 
 @pytest.fixture(scope="module")
@@ -101,8 +102,15 @@ def assert_the_mesh_survives_its_founder(network: Site, servers: dict[str, Shell
     assert "0.7" in servers["host-c"]("meshnode vars get temperature --consistency linearizable")
 
 
+def test_the_first_try_prints_what_its_comments_say(network: Site, installed: Path) -> None:
+    shell = shell_on(network, "a", installed)
+    for line in FIRST_TRY.splitlines():
+        assert re.search(re.escape(line.partition("# ")[2]).replace("…", r"\d+"), shell(line)), line
+
+
 def test_three_invited_servers_survive_the_loss_of_one(network: Site, servers: dict[str, Shell]) -> None:
-    follow(BY_INVITATION.splitlines()[1:], servers)
+    found, invite, join = BY_INVITATION.splitlines()[1:]
+    follow([found, invite, join, invite, join.replace("host-b", "host-c")], servers)
     take_the_tour(servers["host-c"], servers["host-a"])
     assert_the_mesh_survives_its_founder(network, servers)
 

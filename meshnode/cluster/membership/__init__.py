@@ -10,6 +10,6 @@
     udp_transport     UDP and the datagram envelope    tcp_transport   the same over TCP
     peers_file        peers persisted for a restart    channel_peers   registers members with the channels
 
-See docs/protocols.md for the guarantees. An idle node holds few data connections: those of Raft, one to
+See docs/membership.md for the guarantees. An idle node holds few data connections: those of Raft, one to
 the replica it follows, and a few from recent state exchanges. They open on demand and close after a minute idle.
 """

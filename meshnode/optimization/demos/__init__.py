@@ -21,8 +21,8 @@ Two or three nodes hold the same round with f = 0, which tolerates crashes only.
     progress          progress events
     result            the selection and its proof, which can be verified offline
 
-The decision logic is in `consensus.selection`, `consensus.bft` and `consensus.machines.rounds`. docs/demos.md explains
-which parts tolerate Byzantine faults and which only crashes.
+The decision logic is in `consensus.selection`, `consensus.bft` and `consensus.machines.rounds`.
+docs/demo-protocol.md explains which parts tolerate Byzantine faults and which only crashes.
 """
 
 from __future__ import annotations
