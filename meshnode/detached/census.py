@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from consensus.machines.runs import ACTIVE, Copy, RunRecord
+from meshnode.core.text.counts import counted
 from meshnode.detached.local_store import LocalStore
 from meshnode.detached.messages import ListMissingCopies, LiveProgress, PollOwner
 from meshnode.detached.placement import IDENTIFY_S, Placement
@@ -160,10 +161,10 @@ class CopyCensus:
         has_lost = any(len(one.confirmed) < len(one.records[0].copies) for one in groups if one.count < 2)
         if none or (one_copy and (down or len(self._stores()) > 1 or (has_lost and self.broken() & holders))):
             counts = {"no reachable copy": none, "only one reachable copy": one_copy}
-            problems += [f"{count:,} runs have {what}" for what, count in counts.items() if count]
+            problems += [f"{counted(count, 'run')} with {what}" for what, count in counts.items() if count]
         if unsteady:
             report["no_steady_copy"] = unsteady
-            problems.append(f"{unsteady:,} runs have no copy on a steady host")
+            problems.append(f"{counted(unsteady, 'run')} with no copy on a steady host")
         if problems:
             advice = "start their hosts, or restore a backup" if none else "a host with room will copy them"
             advice = f"start {', '.join(down[:5])}" if down else advice

@@ -14,6 +14,7 @@ from urllib.parse import urlsplit
 import structlog
 
 from meshnode.core.backoff import backoff_delay
+from meshnode.core.text.counts import counted
 from meshnode.core.text.json_text import to_json
 from meshnode.core.text.money import dollars, plus_unconfirmed
 from meshnode.detached.status import RunStatus
@@ -56,7 +57,7 @@ def message_of(status: RunStatus) -> dict[str, Any]:
     if status.score is not None and status.done and status.metric != NO_METRIC:
         figures.append(f"score {status.score:.2f}")
     if status.failed:
-        figures.append(f"{status.failed:,} rows failed")
+        figures.append(f"{counted(status.failed, 'row')} failed")
     if status.spent_usd is not None:
         unconfirmed = plus_unconfirmed(status.unconfirmed_usd)
         figures.append(f"spent {'at least ' if status.spend_lacks else ''}{dollars(status.spent_usd)}{unconfirmed}")

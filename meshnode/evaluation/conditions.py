@@ -10,6 +10,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from functools import lru_cache
 from typing import Any
 
+from meshnode.core.text.counts import counted
 from meshnode.core.text.json_text import from_json, to_json
 from meshnode.programs.tasks.observation import Fact, fact
 from meshnode.programs.tasks.result import TaskReply
@@ -100,7 +101,8 @@ def measurement_warnings(summary: Mapping[str, Any]) -> list[str]:
     if model and has_rows and model not in summary.get("conditions", {}).get("models", ()):
         found.append(f"choosing {model} had no effect: the program sent no request through DSPy or session.models")
     for name, count in summary.get("metric_errors", {}).items():
-        found.append(f"the metric {name} raised on {count} rows and scored 0 there; their feedback has the error")
+        rows = counted(count, "row")
+        found.append(f"the metric {name} raised on {rows} and scored 0 there; their feedback has the error")
     return found
 
 

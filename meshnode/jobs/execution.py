@@ -26,6 +26,7 @@ from msgspec.structs import replace
 from consensus.machines.runs import sweep_of
 from meshnode.cluster.security.keyring import KeyRing
 from meshnode.core.config.secrets import ConfiguredSecrets
+from meshnode.core.text.counts import counted
 from meshnode.core.text.redaction import secrets_of
 from meshnode.detached.children import CHECKPOINT_VARIABLE
 from meshnode.detached.copy_writer import CopyWriter
@@ -381,7 +382,7 @@ class Execution:
         if count:
             times = [one.modified_ns / 1e9 or math.inf for one in restored]
             self._checkpoint_at = max(times) if count == len(restored) else math.inf
-            self._log.add_note(f"restored {count:,} kept file{'s' if count > 1 else ''}")
+            self._log.add_note(f"restored {counted(count, 'kept file')}")
         report = UnstoredFiles(attempt=number, host=self._site.name, folder=str(folders.link(self._run_id, number)))
         scanner = Scanner(root, project, kept.may_include)
         return AttemptResults(stored, scanner, report, self._warn, restored)

@@ -12,6 +12,7 @@ from typing import Any
 
 import msgspec
 
+from meshnode.core.text.counts import counted
 from meshnode.errors import InvalidInput, StorageError
 from meshnode.storage.run_owner import run_by, run_by_us
 from meshnode.storage.runs import Run, RunWriter, is_managed_by_mesh
@@ -111,4 +112,4 @@ def _format_duration(seconds: float) -> str:
     sizes = ((86400, "day"), (3600, "hour"), (60, "minute"))
     size, unit = next((one for one in sizes if seconds >= one[0]), sizes[-1])
     count = int(seconds // size)
-    return f"{count} {unit}{'' if count == 1 else 's'}"
+    return counted(count, unit)

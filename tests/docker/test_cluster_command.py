@@ -68,7 +68,7 @@ def test_cluster_up_repair_status_and_down(engine: DockerClient, image: str, pro
     second.kill()
     status = cluster("status", "--json")
     assert (status.returncode, [node["state"] for node in json.loads(status.stdout)]) == (1, ["running", "dead"])
-    assert "started 1 nodes; 2 are running" in cluster("up", "-n", "2", "--image", image).stderr
+    assert "started 1 node; 2 are running" in cluster("up", "-n", "2", "--image", image).stderr
     first.until_done("call", "echo", '"hi"', "--to", "node-2")
 
     down = cluster("down", "--json")

@@ -18,6 +18,7 @@ from meshnode.cli.connection.mesh_connection import MeshConnection
 from meshnode.core.host.atomic_files import AtomicFile
 from meshnode.core.host.join_settings import resolve_node_path
 from meshnode.core.host.saved_mesh import load_saved_mesh
+from meshnode.core.text.counts import counted
 from meshnode.errors import ConfigError, InvalidInput, MeshError, StorageError
 from meshnode.recovery import Reason
 
@@ -58,7 +59,7 @@ def backup(file: Path, node: MeshConnection, as_json: bool) -> None:
                 raise _damaged(end.damaged, f"{file} was not replaced, so back up to a new file")
             if end.unreachable and file.is_file():
                 raise MeshError(
-                    f"{file} was not replaced, because no copy of {len(end.unreachable):,} runs, such as "
+                    f"{file} was not replaced, because no copy of {counted(len(end.unreachable), 'run')}, such as "
                     f"{end.unreachable[0]}, could be read; start their hosts, or back up to a new file"
                 )
             pending.commit()

@@ -26,6 +26,7 @@ from meshnode.cli.connection.mesh_connection import MeshConnection
 from meshnode.core.host.join_settings import resolve_node_path
 from meshnode.core.host.node_registry import running
 from meshnode.core.host.saved_mesh import load_saved_mesh
+from meshnode.core.text.counts import counted
 
 if TYPE_CHECKING:
     from meshnode.cluster.security.keyfile import KeyFile
@@ -178,7 +179,7 @@ def reload(node: MeshConnection, as_json: bool) -> None:
     else:
         print_status(f"the node uses {result['keys'][0]} and accepts {', '.join(result['keys'])}")
         if result["disconnected"]:
-            print_status(f"it disconnected {len(result['disconnected'])} nodes that have no accepted key")
+            print_status(f"it disconnected {counted(len(result['disconnected']), 'node')} without an accepted key")
 
 
 def _change(path: Path, content: KeyFile, *, no_reload: bool, as_json: bool) -> None:

@@ -15,6 +15,7 @@ from meshnode.cli.connection.flags import mesh_options
 from meshnode.cli.connection.http_client import UPLOAD_S, post
 from meshnode.cli.connection.mesh_connection import MeshConnection
 from meshnode.core.host.setup_advice import start_with, uses_up
+from meshnode.core.text.counts import counted
 from meshnode.errors import MeshError
 
 if TYPE_CHECKING:
@@ -73,7 +74,7 @@ def _change(op: str, target: str, node: MeshConnection, as_json: bool, done: Cal
 
 def _describe_removal(target: str, after: dict[str, Any]) -> str:
     """Describe the remaining voters. Earlier releases do not report their durability."""
-    parts = (f"{target} was removed", f"{len(after['voters'])} voters remain", after.get("durability"))
+    parts = (f"{target} was removed", f"the mesh has {counted(len(after['voters']), 'voter')}", after.get("durability"))
     return "; ".join(filter(None, parts))
 
 

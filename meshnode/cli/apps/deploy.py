@@ -20,6 +20,7 @@ from meshnode.core.host.join_settings import resolve_node_path
 from meshnode.core.host.node_registry import running
 from meshnode.core.host.saved_mesh import load_saved_mesh
 from meshnode.core.host.setup_advice import start_with
+from meshnode.core.text.counts import counted
 from meshnode.core.text.redaction import secrets_of
 from meshnode.errors import AppError, MeshError
 
@@ -114,7 +115,7 @@ def list_hosts(node: MeshConnection, as_json: bool) -> None:
 
 def describe_shipment(files: Sequence[File], excluded: list[str]) -> str:
     """Return one line on the files that are sent, and those that are not."""
-    count = f"{len(files)} file{'' if len(files) == 1 else 's'}, {sum(one.size for one in files):,} bytes"
+    count = f"{counted(len(files), 'file')}, {sum(one.size for one in files):,} bytes"
     return f"{count}; not sent: {_abbreviate(excluded)}" if excluded else count
 
 

@@ -11,6 +11,7 @@ from meshnode.cli.common.options import json_option
 from meshnode.cli.common.output import print_json, print_status, print_table
 from meshnode.cli.connection.http_client import get
 from meshnode.core.host.saved_mesh import load_saved_mesh
+from meshnode.core.text.counts import counted
 from meshnode.errors import MeshError
 
 docker_option = click.option("--docker", "in_docker", is_flag=True, help="Use containers instead of processes.")
@@ -79,7 +80,8 @@ def up(
         print_json(nodes)
         return
     print_table(tuple(nodes[0]), (tuple(node.values()) for node in nodes))
-    print_status(f"started {started} nodes; {len(nodes)} are running. Next:")
+    running = "1 is" if len(nodes) == 1 else f"{len(nodes)} are"
+    print_status(f"started {counted(started, 'node')}; {running} running. Next:")
     width = max(map(len, hints))
     for what, hint in hints.items():
         print_status(f"  {what:<{width}}  {hint}")

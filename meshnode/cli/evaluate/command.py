@@ -31,6 +31,7 @@ from meshnode.cli.connection.flags import APP_HELP, app_options, check_app_flags
 from meshnode.cli.connection.mesh_connection import MeshConnection
 from meshnode.cli.evaluate.variants import print_variants, variants_of
 from meshnode.cli.runs.detached import check_detach, detach_options, submit_detached
+from meshnode.core.text.counts import counted
 from meshnode.errors import InvalidInput
 
 if TYPE_CHECKING:
@@ -199,7 +200,8 @@ def evaluate(
                 labeled.append((label, result))
                 if not is_single and (error := next((row.error for row in rows.worst() if row.error), None)):
                     example = f"{error.type}: {shorten(error.message, 200)}"
-                    print_status(f"{label or f'run {number + 1}'}: {result['failed']} rows failed, e.g. {example}")
+                    failed = counted(result["failed"], "row")
+                    print_status(f"{label or f'run {number + 1}'}: {failed} failed, e.g. {example}")
                 if is_single:
                     try:
                         rows.commit(all_failed=result["examples"] == result.get("failed", 0))

@@ -11,6 +11,7 @@ from meshnode.cli.common.output import print_json, print_status, print_table
 from meshnode.cli.connection.flags import mesh_options
 from meshnode.cli.connection.http_client import get, post
 from meshnode.cli.connection.mesh_connection import MeshConnection
+from meshnode.core.text.counts import counted
 from meshnode.core.text.money import amount, dollars, explain_unconfirmed
 
 
@@ -66,7 +67,7 @@ def limit(node: MeshConnection, as_json: bool, **given: Any) -> None:
     ]
     print_table(("for", "name", "limit", "#spent"), rows)
     for what, count in found["waiting"].items():
-        print_status(f"{count} call{'s' if count > 1 else ''} waiting for {what}")
+        print_status(f"{counted(count, 'call')} waiting for {what}")
 
 
 @click.command()

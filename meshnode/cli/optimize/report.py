@@ -8,6 +8,7 @@ from typing import Any
 from meshnode.cli.common.output import failure_pairs, print_json, print_pairs, print_status, print_table
 from meshnode.cli.optimize.costs import print_trade_offs, target_pairs
 from meshnode.cli.optimize.result_file import write_state
+from meshnode.core.text.counts import counted
 
 ROWS = 20  # rows in the trial table
 NO_GAIN = "none; no candidate beat the base"
@@ -28,9 +29,8 @@ def report(result: dict[str, Any], out: Path | None, *, as_json: bool) -> None:
     )
     if result.get("complete") is False:
         hint = f"continue with --resume {result.get('run')} and a higher --budget-usd"
-        print_status(
-            f"the budget was used up after {len(result['trials'])} trials, and the best of them is kept; {hint}"
-        )
+        trials = counted(len(result["trials"]), "trial")
+        print_status(f"the budget was used up after {trials}, and the best of them is kept; {hint}")
     for warning in measurement_warnings(result):
         print_status(f"warning: {warning}")
     print_program_warnings(result)

@@ -24,6 +24,7 @@ from meshnode.cli.runs import control as run_control
 from meshnode.cli.runs.lookup import NotOneRun, broken_uploads, detached_statuses, load_run, newest_runs
 from meshnode.cli.runs.rescore import rescore
 from meshnode.core.host.saved_mesh import load_saved_mesh
+from meshnode.core.text.counts import counted
 from meshnode.core.text.money import amount
 from meshnode.errors import InvalidInput
 
@@ -193,7 +194,7 @@ def export(run: str, out: Path, url: str | None, node: MeshConnection, as_json: 
     if as_json:
         print_json({"run": stored.run_id, "rows": table.count, "complete": status == "done"})
     else:
-        print_status(f"wrote {table.count:,} rows of run {stored.run_id} to {out}")
+        print_status(f"wrote {counted(table.count, 'row')} of run {stored.run_id} to {out}")
 
 
 @runs.command()
@@ -234,7 +235,7 @@ def prune(older_than: float | None, max_size: str | None, dry_run: bool, url: st
         rows = ((run.run_id, run.program, _when(run.created), f"{size / 1e6:.1f}") for run, size in deleted)
         print_table(("run", "program", "began", "#MB"), rows)
     print_status(
-        f"{'would delete' if dry_run else 'deleted'} {len(deleted)} runs, "
+        f"{'would delete' if dry_run else 'deleted'} {counted(len(deleted), 'run')}, "
         f"{sum(size for _, size in deleted) / 1e6:.1f} MB"
     )
 

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from meshnode.cli.common.output import CELL, brief, print_json_list, print_line, print_pairs, print_status, print_table
 from meshnode.core.logs import is_new_warning
+from meshnode.core.text.counts import counted
 from meshnode.core.text.json_text import to_json
 from meshnode.core.text.money import dollars, plus_unconfirmed
 from meshnode.evaluation.conditions import measurement_warnings
@@ -185,7 +186,7 @@ def print_warnings(result: Mapping[str, Any], prefix: str = "") -> None:
     warnings = measurement_warnings(result)
     if count := result.get("infrastructure_failed"):
         hint = RETRY_HINT.replace("RUN", result["run"]) if "run" in result else "try --wait-out-outages"
-        warnings.append(f"{count} rows failed because of a server or the network, not the program; {hint}")
+        warnings.append(f"{counted(count, 'row')} failed because of a server or the network, not the program; {hint}")
     for warning in filter(None, [*warnings, result.get("save_error")]):
         print_status(f"warning: {prefix}{warning}")
     print_program_warnings(result)
@@ -205,4 +206,4 @@ def format_spend(spent: Mapping[str, Any]) -> str:
     if unpriced:
         cost = "the price is not known" if unpriced == calls else f"{cost} and {unpriced:,} calls without a known price"
     cost += plus_unconfirmed(spent.get("unconfirmed_usd"))
-    return f"{cost}, {calls:,} calls, {tokens:,} tokens"
+    return f"{cost}, {counted(calls, 'call')}, {tokens:,} tokens"

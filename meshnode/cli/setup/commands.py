@@ -40,6 +40,7 @@ from meshnode.core.host.node_registry import LocalNode, running_elsewhere
 from meshnode.core.host.saved_mesh import SavedMesh, load_saved_mesh, mesh_directory
 from meshnode.core.host.setup_advice import free_base_port
 from meshnode.core.host.user_directories import unix_user
+from meshnode.core.text.counts import counted
 from meshnode.errors import ConfigError, JoinError, MeshError
 
 if TYPE_CHECKING:
@@ -345,7 +346,7 @@ def _tolerance(node: LocalNode) -> tuple[int, str] | None:
         return None
     voters = [one["name"] for one in votes if one["votes"]]
     if spare > 0:
-        return spare, f"{spare} failure{'s' if spare > 1 else ''} among the voters {', '.join(voters)}"
+        return spare, f"{counted(spare, 'failure')} among the voters {', '.join(voters)}"
     if len(voters) == 1:
         return (
             spare,

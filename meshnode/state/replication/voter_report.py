@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence, Set
 from typing import Any
 
+from meshnode.core.text.counts import counted
 from meshnode.mesh import Member
 from meshnode.state.replication.steadiness import best_rank, rank, traits
 
@@ -27,7 +28,7 @@ def describe_tolerance(members: Sequence[Member], voters: Sequence[str], unavail
     )
     if down:
         tolerated = f"{len(down)} {'is' if len(down) == 1 else 'are'} down, so {tolerated}"
-    durability = f"a write needs {majority} of {count} voter{'s' if count > 1 else ''}{memory}; {tolerated}"
+    durability = f"a write needs {majority} of {counted(count, 'voter')}{memory}; {tolerated}"
     return {"durability": durability, "failure_tolerance": spare, "voters_down": down}
 
 

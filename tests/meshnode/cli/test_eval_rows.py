@@ -67,7 +67,7 @@ def test_low_score_and_total_failure_have_distinct_exit_codes(tmp_path):
     with table.open(newline="") as file:
         assert all(line["node"] and float(line["seconds"]) > 0 for line in csv.DictReader(file))
     failed = run("picky", bad, "--no-keep", "--budget", "1", "--repeat", "2")
-    assert "run 2: 1 rows failed, e.g. ValueError: " in failed.stderr
+    assert "run 2: 1 row failed, e.g. ValueError: " in failed.stderr
     assert (failed.returncode, "had no effect" in failed.stderr) == (1, False)
     repeated = run("reverse", data, "--repeat", "2", "--json")
     result = json.loads(repeated.stdout)

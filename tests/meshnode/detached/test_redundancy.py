@@ -56,7 +56,7 @@ async def test_a_full_store_is_skipped_and_counted_and_stops_the_other_host_from
     assert (await (await finished(b)).progress()).copies == ["a"]
     await until(lambda: a.health()["copies"]["status"] == "degraded")
     assert a.health()["copies"]["one_copy"] == 1
-    with pytest.raises(Unreachable, match=r"only reachable copy of 1 runs.*--force"):
+    with pytest.raises(Unreachable, match=r"only reachable copy of 1 run,.*--force"):
         await a.leave()
     await finished(a)
     await lab.limit_pages("b", 10**6)

@@ -42,4 +42,4 @@ async def test_known_costs_are_reported() -> None:
     spent = await report_for(SpendTotal("r1", 2, 80, 20, 500_000_000, 0), SpendTotal("r1", 3, 0, 0, 0, 3))
     assert format_spend(spent) == "0.50 USD and 3 calls without a known price, 5 calls, 100 tokens"
     free = {"usd": 0.0, "calls": 1, "prompt_tokens": 1, "completion_tokens": 1}  # as earlier releases stored it
-    assert format_spend(free) == "0.00 USD, 1 calls, 2 tokens"
+    assert format_spend(free) == "0.00 USD, 1 call, 2 tokens"
