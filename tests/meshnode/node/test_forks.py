@@ -82,6 +82,7 @@ async def test_a_child_that_exits_leaves_the_node_serving(nodes: Nodes, tmp_path
     assert process.returncode == 0
 
 
+@pytest.mark.filterwarnings("ignore:.*is multi-threaded:DeprecationWarning")  # earlier tests leave threads
 def test_a_child_keeps_what_has_replaced_a_closed_socket() -> None:
     with socket.create_server(("127.0.0.1", 0)) as former:
         forks.own_listener(former)
