@@ -50,6 +50,16 @@ def median(runs: list[Rate]) -> Rate:
     return Rate(*(statistics.median(getattr(run, field) for run in runs) for field in ("per_s", "p50_us", "p99_us")))
 
 
+def ratios(ours: list[Rate], theirs: list[Rate]) -> str:
+    """Format the median and the range of the rounds' ratios, for the rate and for the median latency."""
+
+    def spread(field: str) -> str:
+        each = [getattr(one, field) / getattr(other, field) for one, other in zip(ours, theirs, strict=True)]
+        return f"{statistics.median(each):.2f}x ({min(each):.2f} to {max(each):.2f})"
+
+    return f"rate {spread('per_s')}, p50 {spread('p50_us')}"
+
+
 @contextmanager
 def process(*arguments: str, env: dict[str, str] | None = None) -> Iterator[str]:
     """Run `python -m …`, yield its first output line (its address), and terminate it on exit."""

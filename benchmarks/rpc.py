@@ -12,7 +12,7 @@ import importlib.util
 import shutil
 import sys
 
-from benchmarks.measure import Rate, median, process
+from benchmarks.measure import Rate, median, process, ratios
 from benchmarks.transports import MODES, environment
 
 WINDOWS = {1: 5_000, 256: 40_000}  # in flight: calls a run
@@ -45,9 +45,9 @@ def main() -> None:
         print(f"\n{in_flight} in flight, median of {rounds} alternated runs")
         for system, rate in medians.items():
             line = f"  {system:<17} {rate.per_s:>10,.0f}/s   p50 {rate.p50_us:>7,.0f} us   p99 {rate.p99_us:>7,.0f} us"
-            for name, anchor in medians.items():
+            for name, anchor in runs.items():
                 if system in OURS and name not in OURS:
-                    line += f"   {name}: rate {rate.per_s / anchor.per_s:.2f}x, p50 {rate.p50_us / anchor.p50_us:.2f}x"
+                    line += f"   {name}: {ratios(runs[system], anchor)}"
             print(line, flush=True)
 
 

@@ -32,7 +32,7 @@ import urllib.request
 from collections.abc import Iterator
 from pathlib import Path
 
-from benchmarks.measure import Rate, StealMeter
+from benchmarks.measure import Rate, StealMeter, ratios
 from benchmarks.transports import MODES, environment
 
 NODE = "benchmarks.consensus.node"
@@ -154,12 +154,11 @@ class Etcd:
         raise RuntimeError("etcd elected no leader in 20 s")
 
 
-def show(name: str, what: str, in_flight: int, runs: list[Rate]) -> Rate:
+def show(name: str, what: str, in_flight: int, runs: list[Rate]) -> None:
     """Print the medians."""
     rate = Rate(*(statistics.median(getattr(run, key) for run in runs) for key in ("per_s", "p50_us", "p99_us")))
     times = f"p50 {rate.p50_us:>6.0f} us  p99 {rate.p99_us:>6.0f} us"
     print(f"{name:<10} {what:<6} {in_flight:>5} in flight {rate.per_s:>9.0f}/s  {times}", flush=True)
-    return rate
 
 
 def compare_writes(systems: list[Meshnode | Etcd], in_flight: int, count: int, rounds: int) -> None:
@@ -168,11 +167,12 @@ def compare_writes(systems: list[Meshnode | Etcd], in_flight: int, count: int, r
     for _ in range(rounds):
         for system in systems:
             runs[system.name].append(system.run(in_flight, count))
-    rates = {name: show(name, "write", in_flight, measured) for name, measured in runs.items()}
-    etcd = rates.pop("etcd", None)
-    if etcd is not None and min(run.per_s for run in runs["etcd"]) > 0:
-        for name, rate in rates.items():
-            print(f"{'':<10} {name} / etcd: rate {rate.per_s / etcd.per_s:.2f}x, p50 {rate.p50_us / etcd.p50_us:.2f}x")
+    for name, measured in runs.items():
+        show(name, "write", in_flight, measured)
+    etcd = runs.pop("etcd", None)
+    if etcd is not None and min(run.per_s for run in etcd) > 0:
+        for name, measured in runs.items():
+            print(f"{'':<10} {name} / etcd: {ratios(measured, etcd)}")
 
 
 def main() -> None:

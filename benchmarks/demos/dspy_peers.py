@@ -1,6 +1,6 @@
 """`Optimize` beside DSPy's random search and `KNNFewShot`, on a `dspy.Predict` and the model of `real_model`.
 
-    python -m benchmarks.demos.dspy_peers DATA
+    python -m benchmarks.demos.dspy_peers DATA [SEED...]
 
 An adapter writes that benchmark's plain prompt, because the model cannot follow DSPy's. `KNNFewShot` embeds with
 all-MiniLM-L6-v2, which needs transformers. Our result is saved and loaded before it is tested.
@@ -72,10 +72,10 @@ def knn_few_shot(train: list):
     return dspy.KNNFewShot(K, train, embed, max_bootstrapped_demos=0).compile(dspy.Predict(SIGNATURE))
 
 
-def main(data: Path) -> None:
+def main(data: Path, seed: int) -> None:
     model, scores = SmallModel(data / "answers.db"), defaultdict(list)
     for task in LABELS:
-        problem = sample(data, task, SEEDS[0], model.token_of)
+        problem = sample(data, task, seed, model.token_of)
         train = [dspy.Example(one).with_inputs("text") for one in problem.train]
         dspy.configure(lm=dspy.BaseLM("smollm2"), adapter=PlainPrompt(model, problem))
         for method in (ours, no_demos, random_search, knn_few_shot):
@@ -91,4 +91,5 @@ def main(data: Path) -> None:
 
 
 if __name__ == "__main__":
-    main(Path(sys.argv[1]))
+    for one in sys.argv[2:] or SEEDS[:1]:
+        main(Path(sys.argv[1]), int(one))
