@@ -16,6 +16,7 @@ MIN_TO_CONFIRM = 32
 Z_CONFIRM, Z_RULE_OUT = 2.8, 1.8  # missing the target is worse than missing the cheapest entrant
 SIMILAR_COST = 1.25  # costs within this factor count as equal
 Z_HELD_OUT = 1.28  # one-sided 90 %
+Z_LAST_TEST = 1.96  # for the best score, after others have failed: each further test is a chance to pass by luck
 DISTINCT_COST = 2.0  # on one model, only a candidate this much dearer than a rejected one is tested
 
 
@@ -43,10 +44,10 @@ def cheapest_on_target(
     return _best_score(entrants, size, finalists)
 
 
-def is_confirmed(scores: Sequence[float], target: float) -> bool:
-    """Whether scores on examples that did not choose a candidate are above `target` by a margin."""
+def is_confirmed(scores: Sequence[float], target: float, z: float = Z_HELD_OUT) -> bool:
+    """Whether scores on examples that did not choose a candidate are above `target` by `z` standard errors."""
     error = stdev(scores) / math.sqrt(len(scores)) if len(scores) > 1 else 0.0
-    return bool(scores) and round(fmean(scores) - Z_HELD_OUT * error - target, 8) >= 0
+    return bool(scores) and round(fmean(scores) - z * error - target, 8) >= 0
 
 
 def next_on_target(trials: Iterable[Trial], rejected: Sequence[Trial], target: float) -> Trial | None:

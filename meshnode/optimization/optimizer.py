@@ -33,7 +33,7 @@ from meshnode.models.limits.run_budget import within_budget
 from meshnode.models.request_types import Backend
 from meshnode.optimization import held_out, trial_progress
 from meshnode.optimization.concurrency import run_all
-from meshnode.optimization.cost_rules import cheapest_on_target, drop_dominated, next_on_target
+from meshnode.optimization.cost_rules import Z_HELD_OUT, Z_LAST_TEST, cheapest_on_target, drop_dominated, next_on_target
 from meshnode.optimization.demo_kinds import KINDS, LARGER_SET, affords_larger, kind_of
 from meshnode.optimization.finite import WithoutRepeats
 from meshnode.optimization.history import History
@@ -151,7 +151,7 @@ class Optimizer:
         self._running: dict[int, tuple[Candidate, BatchedEvaluation]] = {}
         self._budget_error: BudgetUsedUp | None = None
         self._held_out: HeldOut | None = None
-        self._choice: tuple[int, bool] | None = None  # the tested trial, and whether it meets the target
+        self._choice: Trial | None = None  # the tested trial, with the test's verdict on the target
         self._is_testing = False
         self._clock = asyncio.get_running_loop().time
         self._started, self._reported_at = self._clock(), -math.inf
@@ -370,9 +370,9 @@ class Optimizer:
             return sorted(numbers, key=lambda one: (max(1, KINDS.index(kind_of(candidates[one].state, space))), one))
         return sorted(numbers, key=lambda number: (prompt_size(candidates[number].state), number))
 
-    async def _run_race(self, race: Race[int], entrants: Mapping[int, BatchedEvaluation]) -> None:
-        is_racing = self._rule is not score_all and bool(self.done)
-
+    def _race_runner(
+        self, race: Race[int], entrants: Mapping[int, BatchedEvaluation], *, is_racing: bool
+    ) -> RaceRunner[int]:
         def can_afford(rows: int, in_flight: int) -> bool:
             leader = entrants[race.leader] if is_racing else None
             spent = self._runner.counted
@@ -380,7 +380,7 @@ class Optimizer:
                 rows, in_flight, spent, entrants.values(), leader, self._sample
             )
 
-        runner = RaceRunner(
+        return RaceRunner(
             race,
             entrants,
             self._order,
@@ -393,6 +393,10 @@ class Optimizer:
             can_afford=can_afford,
             marks_failures=self._space.rules.any_scale,
         )
+
+    async def _run_race(self, race: Race[int], entrants: Mapping[int, BatchedEvaluation]) -> None:
+        is_racing = self._rule is not score_all and bool(self.done)
+        runner = self._race_runner(race, entrants, is_racing=is_racing)
         async with aclosing(runner.steps()) as steps:
             async for _ in steps:
                 await self._finish_decided(race, runner.unbuilt)
@@ -557,21 +561,47 @@ class Optimizer:
         best: Trial | None = best_of(trials)
         try:
             while best is not None and target is not None and (rejected or best.meets_target):
-                try:
-                    await self._run_test(best.number, tested)
-                finally:  # if the budget ends, the finished rows decide
-                    rows = tested[best.number].rows.values() if best.number in tested else ()
-                    self._choice = best.number, held_out.confirms(rows, target)
-                if self._choice[1]:
+                if await self._test_for_target(best, tested, Z_HELD_OUT):
                     return
                 rejected.append(best)
                 best = next_on_target(trials, rejected, target)
             best = best_of([replace(trial, meets_target=False) for trial in trials])
-            self._choice = best.number, False
-            await self._run_test(best.number, tested)
+            await self._test_for_target(await self._race_again(best) if rejected else best, tested, Z_LAST_TEST)
         finally:
             for evaluation in tested.values():
                 self._runner.close(evaluation)
+
+    async def _test_for_target(self, trial: Trial, tested: dict[int, BatchedEvaluation], z: float) -> bool:
+        """Make a trial the result, test it, and return whether it meets the target. z: see `is_confirmed`."""
+        try:
+            await self._run_test(trial.number, tested)
+        finally:  # if the budget ends, the finished rows decide
+            rows, target = tested[trial.number].rows.values() if trial.number in tested else (), self._space.target
+            is_met = target is not None and trial.mean >= target and held_out.confirms(rows, target, z)
+            self._choice = replace(trial, meets_target=is_met, dropped=False)
+        return is_met
+
+    async def _race_again(self, best: Trial) -> Trial:
+        """Return the trial with the best score. A race for a target has also dropped trials for their cost alone."""
+        states = (self.done[one.number] for one in self._by_state.values())
+        trials = {one.number: one for one in (best, *states) if one.failed < one.examples}
+        if not any(one.dropped for one in trials.values()):
+            return best
+        entrants: dict[int, BatchedEvaluation] = {}
+        try:
+            for number, trial in trials.items():
+                entrants[number] = await self._runner.open(number, trial.candidate.state, self._space.examples)
+            race = Race(entrants, len(self._order), partial(drop_trailing, finalists=self._space.rules.finalists))
+            async with aclosing(self._race_runner(race, entrants, is_racing=True).steps()) as steps:
+                async for _ in steps:
+                    pass
+            found = await self._run_in_full(race.leader, trials[race.leader].candidate, entrants[race.leader])
+        finally:
+            for evaluation in entrants.values():
+                self._runner.close(evaluation)
+        if found.failed_indexes:
+            found = with_failure_score(found, failure_score(real_scores([*self.done.values(), found])))
+        return found if found.score > best.score else best
 
     async def _run_test(self, number: int, tested: dict[int, BatchedEvaluation]) -> None:
         """Run the base and a trial on the test examples. If the budget ends, the finished pairs count."""
@@ -594,9 +624,7 @@ class Optimizer:
 
     def _best(self) -> Trial:
         """Return the result's trial. The test's verdict stays out of `done`, which a resumed strategy learns from."""
-        if self._choice is None:
-            return best_of(self._trials())
-        return replace(self.done[self._choice[0]], meets_target=self._choice[1], dropped=False)
+        return self._choice or best_of(self._trials())
 
     def _result(self) -> OptimizationResult:
         best = self._best()

@@ -134,6 +134,26 @@ def test_a_target_that_the_test_does_not_confirm_is_not_met(monkeypatch):
     assert (result.score, result.meets_target, result.held_out.score) == (100, False, 0)
 
 
+@pytest.mark.parametrize("is_stored", [False, True])
+@pytest.mark.parametrize(("right_in_test", "is_met"), [(40, True), (24, False)])
+async def test_candidates_that_lost_by_cost_compete_again_if_the_winner_fails_its_test(
+    monkeypatch, tmp_path, is_stored, right_in_test, is_met
+):
+    """24 of 40 would confirm the target in the first test, but not in this further one."""
+    monkeypatch.setattr(coordinator, "OPTIONS_FORMAT", 0)
+
+    def outcome(skill, n):
+        return [n < 100 and n % 4 > 0, n % 8 > 0, n < 100 + right_in_test, False][skill]
+
+    options = {"test": TEST, "target": 48} | ({"runs": f"sqlite:///{tmp_path}/runs.db"} if is_stored else {})
+    result = await Scripted(outcome).optimize([1, 2, 3], 64, **options)
+    assert (skill_of(result), result.score, result.meets_target) == (2, 100, is_met)
+    assert (result.held_out.score, result.trials[result.best].examples) == (2.5 * right_in_test, 64)
+    if is_stored:
+        again = await Scripted(outcome).optimize([1, 2, 3], 64, **options, run=result.run)
+        assert (again.state, again.meets_target, again.evaluated) == (result.state, is_met, 0)
+
+
 def test_a_worse_result_is_neither_written_nor_promoted(tmp_path, capsys):
     result = overfit().simulate([1], 40, test=TEST)
     report(result.to_json() | {"run": "r"}, tmp_path / "best.json", as_json=True)
