@@ -67,6 +67,7 @@ class Spent(msgspec.Struct, frozen=True):
 
     usd: the reported cost of calls with known prices. unpriced_calls: the number of other calls.
     unconfirmed_usd: the reservations of calls whose usage never arrived. A budget counts both amounts.
+    lacks: the nodes that were unreachable. Their last calls may be missing, so the figures are then a lower bound.
     """
 
     usd: float
@@ -75,11 +76,12 @@ class Spent(msgspec.Struct, frozen=True):
     completion_tokens: int
     unpriced_calls: int = 0
     unconfirmed_usd: float = 0.0
+    lacks: tuple[str, ...] = ()
 
     def to_json(self) -> dict[str, Any]:
-        """Return the fields. "unconfirmed_usd" appears only if set."""
-        fields = msgspec.structs.asdict(self)
-        return {name: value for name, value in fields.items() if value or name != "unconfirmed_usd"}
+        """Return the fields. "unconfirmed_usd" and "lacks" appear only if set."""
+        fields = msgspec.structs.asdict(self) | {"lacks": list(self.lacks)}
+        return {name: value for name, value in fields.items() if value or name not in ("unconfirmed_usd", "lacks")}
 
 
 class EvaluationResult(msgspec.Struct, frozen=True, kw_only=True):

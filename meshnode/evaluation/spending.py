@@ -15,7 +15,7 @@ from meshnode.mesh import Mesh, Request
 from meshnode.models.limits import spend_records
 from meshnode.models.limits.run_budget import with_children
 from meshnode.models.limits.service import GetQuotaWaiters
-from meshnode.models.limits.spend_replication import mesh_spend, replica_candidates, spend_report
+from meshnode.models.limits.spend_replication import mesh_spend, replica_candidates, spend_report, unreachable_sources
 from meshnode.models.routing.advertisements import GetOffers
 from meshnode.models.routing.retry_waiters import GetRetryWaiters
 from meshnode.programs.tasks.run_context import current_run
@@ -43,8 +43,11 @@ async def spent_by_run(mesh: Mesh, only: str = "", *, prefix: str = "", is_exact
         )
     except MeshError:
         return {}
+    lacks = tuple(unreachable_sources(mesh))
     return {
-        one.name: Spent(one.reported / NANO, one.calls, one.prompt, one.completion, one.unpriced, one.cut_off / NANO)
+        one.name: Spent(
+            one.reported / NANO, one.calls, one.prompt, one.completion, one.unpriced, one.cut_off / NANO, lacks
+        )
         for one in sums
     }
 

@@ -202,7 +202,7 @@ def format_spend(spent: Mapping[str, Any]) -> str:
     """Format `EvaluationResult.spent`."""
     calls, tokens = spent["calls"], spent["prompt_tokens"] + spent["completion_tokens"]
     unpriced = spent.get("unpriced_calls", 0)  # missing in older runs
-    cost = dollars(spent["usd"])
+    cost = ("at least " if spent.get("lacks") else "") + dollars(spent["usd"])
     if unpriced:
         cost = "the price is not known" if unpriced == calls else f"{cost} and {unpriced:,} calls without a known price"
     cost += plus_unconfirmed(spent.get("unconfirmed_usd"))

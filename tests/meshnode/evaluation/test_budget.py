@@ -13,7 +13,7 @@ from meshnode.models.limits.spend_records import SpendTotal
 from meshnode.models.routing.advertisements import GetOffers, NodeOffers, Offer
 
 
-async def report_for(*sums: SpendTotal) -> dict[str, Any]:
+async def report_for(*sums: SpendTotal, members: Any = ()) -> dict[str, Any]:
     """The machine-readable cost report."""
 
     async def request(_: str, question: Any, *, timeout_s: float) -> Any:
@@ -22,7 +22,10 @@ async def report_for(*sums: SpendTotal) -> dict[str, Any]:
         return [NodeOffers("a", [Offer("tiny", 1)])] if isinstance(question, GetOffers) else by_source
 
     mesh: Any = SimpleNamespace(
-        me=SimpleNamespace(node_id="a"), request=request, members=list, state=SimpleNamespace(machine=Machine())
+        me=SimpleNamespace(node_id="a"),
+        request=request,
+        members=lambda: members,
+        state=SimpleNamespace(machine=Machine()),
     )
     spent = await spent_on(mesh, "r1")
     result = EvaluationResult(
@@ -36,6 +39,12 @@ async def test_unknown_price_is_not_reported_as_zero() -> None:
     spent = await report_for(SpendTotal("r1", calls=12, prompt=80, completion=20, money=0, unpriced=12))
     assert spent == {"usd": 0, "calls": 12, "prompt_tokens": 80, "completion_tokens": 20, "unpriced_calls": 12}
     assert format_spend(spent) == "the price is not known, 12 calls, 100 tokens"
+
+
+async def test_spend_is_a_lower_bound_while_a_node_is_unreachable() -> None:
+    dead = SimpleNamespace(node_id="b", name="host-b", role="node", state="dead")
+    spent = await report_for(SpendTotal("r1", 2, 80, 20, 500_000_000, 0), members=[dead])
+    assert (spent["lacks"], format_spend(spent)) == (["host-b"], "at least 0.50 USD, 2 calls, 100 tokens")
 
 
 async def test_known_costs_are_reported() -> None:
