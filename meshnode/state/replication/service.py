@@ -18,7 +18,8 @@ import structlog
 
 from channels.rng import chance
 from consensus.errors import Refused
-from consensus.machines.composite import Change, Command, Machine, Result
+from consensus.machines import formats
+from consensus.machines.composite import Change, Command, Machine, Result, SnapshotRefused
 from consensus.machines.values import RefusedByRule
 from consensus.raft.configuration import Configuration
 from consensus.raft.state import Stored, founding
@@ -27,7 +28,7 @@ from meshnode.core.node_identity import verify
 from meshnode.core.runtime.task_supervisor import Supervisor
 from meshnode.core.state_freshness import Freshness
 from meshnode.core.tracing import SpanRecorder, await_within
-from meshnode.errors import NoLeader, Unreachable
+from meshnode.errors import ConfigError, NoLeader, Unreachable
 from meshnode.mesh import Caller, Consistency, Mesh
 from meshnode.state.replication.change_feed import ChangeFeed
 from meshnode.state.replication.commands import MachineCommandCodec, refusal_error
@@ -172,21 +173,27 @@ class Replication:
                 founding=begin,
                 others=any(member.node_id != me.node_id and member.role == "node" for member in self._mesh.members()),
             )
-        self._replica = Replica(
-            me.node_id,
-            self.machine,
-            store,
-            random.Random(chance.getrandbits(64)),
-            send=self._send,
-            applied=self._on_applied,
-            restored=self._on_restored,
-            changed=self._on_changed,
-            failed=self._fail,
-            checked=self._history.checked,
-        )
+        try:
+            self._replica = Replica(
+                me.node_id,
+                self.machine,
+                store,
+                random.Random(chance.getrandbits(64)),
+                send=self._send,
+                applied=self._on_applied,
+                restored=self._on_restored,
+                changed=self._on_changed,
+                failed=self._fail,
+                checked=self._history.checked,
+            )
+        except SnapshotRefused as error:
+            await store.close()
+            raise ConfigError(f"{self._data_dir}: {error}") from None
         self._history.core = self._replica.core
         if replay_committed(self.machine, store):
             self.freshness.mark_known()
+        if self.machine.format > formats.NEWEST:
+            raise ConfigError(f"{self._data_dir}: {formats.too_new(self.machine.format)}")
         self._history.advanced()
         self._directory.note_leader(None)
         if self._data_dir is not None:

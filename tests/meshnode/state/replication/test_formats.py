@@ -6,11 +6,13 @@ import pytest
 from structlog.testing import capture_logs
 
 import meshnode
+from consensus.machines import formats
 from consensus.machines.api_keys import AddKey, ApiKey
 from consensus.machines.ledger import Limit, Rules
 from meshnode.cluster.membership.release_info import ReleaseInfo
 from meshnode.node.core import listeners
 from meshnode.recovery import Reason
+from meshnode.state.replication import replica
 from tests.meshnode.nodes import Nodes, sees_voters
 from tests.support.waiting import until
 
@@ -70,3 +72,22 @@ async def test_a_voter_that_the_member_list_has_forgotten_does_not_block_a_featu
         node = await nodes.start(name, data_dir=tmp_path / name)
     assert len(node.members()) == 2
     await node.mesh.state.propose(ADD_KEY, 60)
+
+
+@pytest.mark.parametrize("has_snapshot", [False, True])
+async def test_a_release_that_cannot_read_its_data_directory_says_so(
+    nodes: Nodes, tmp_path, monkeypatch, has_snapshot
+) -> None:
+    if has_snapshot:
+        monkeypatch.setattr(replica, "SNAPSHOT_BYTES", 1)
+    node = await nodes.start("a", data_dir=tmp_path)
+    await node.mesh.state.propose(ADD_KEY)
+    await node.variables.register("x", str, "x" * 10_000)
+    await until(lambda: not has_snapshot or any(tmp_path.glob("raft/*snap*")), "the snapshot")
+    await nodes.running.pop("a").stop()
+    with monkeypatch.context() as patch:
+        patch.setattr(formats, "NEWEST", 3)
+        with pytest.raises(meshnode.MeshError, match=r"format 4, .* reads 3 at most: upgrade this node"):
+            await nodes.start("a", data_dir=tmp_path)
+    node = await nodes.start("a", data_dir=tmp_path)
+    assert len(await node.variables.get("x", consistency="linearizable")) == 10_000
