@@ -41,10 +41,11 @@ REPEAT_DELAY_S = 60.0  # between two notices that the budget delays requests
 SLOW_STOP_S = 2.0  # an interactive shell, for one, ignores SIGTERM
 MAX_TITLE_WORDS = 5
 _PLAIN_WORD = re.compile(r"-m|[\w./][\w./+-]{0,79}")
-_TRY_PROXY = "a program that is not Python needs an exported base URL, or --proxy as in:\n{}"
+_OWN_URL = "(for a URL in its settings, see docs/exec.md#a-url-in-the-settings)"
+_TRY_PROXY = f"a program that is not Python needs an exported base URL {_OWN_URL}, or --proxy as in:\n{{}}"
 _IGNORES_PROXY = (
     "if a program ignores HTTPS_PROXY, upgrade it (Node 20), run it with sh -c 'http_proxy=$HTTPS_PROXY …' (Ruby), or "
-    "leave out --proxy and export its base URL, as in OPENAI_BASE_URL=https://api.openai.com/v1"
+    f"leave out --proxy and export its base URL, as in OPENAI_BASE_URL=https://api.openai.com/v1 {_OWN_URL}"
 )
 
 

@@ -38,6 +38,14 @@ def test_every_link_leads_to_a_file_or_a_heading() -> None:
     assert lost == []
 
 
+def test_pages_that_the_source_names_exist() -> None:
+    """Error messages and docstrings name pages too."""
+    sources = (path for package in ("channels", "consensus", "meshnode") for path in (ROOT / package).rglob("*.py"))
+    named = {one for path in sources for one in re.findall(r"(?<![\w/])(docs/[\w/-]+\.md)#?([\w-]*)", path.read_text())}
+    assert ("docs/errors.md", "") in named
+    assert [(name, anchor) for name, anchor in named if anchor not in ("", *sections(ROOT / name))] == []
+
+
 def test_guides_link_only_to_benchmarks_that_have_figures() -> None:
     """A section has figures if a cell of a table starts with a number. Only overviews link to the whole page."""
     benchmarks, overviews = ROOT / "docs/benchmarks.md", {"README.md", "CONTRIBUTING.md", "install.md"}

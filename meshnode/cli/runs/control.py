@@ -29,8 +29,10 @@ from meshnode.cli.optimize.selection_report import report_selection, round_view
 from meshnode.cli.optimize.view import live_view, print_view
 from meshnode.cli.runs.detached import format_run_spend, format_score, print_run_status
 from meshnode.cli.runs.lookup import Target, resolve
+from meshnode.core.legacy_errors import reason_of
 from meshnode.core.text.money import dollars
 from meshnode.errors import InvalidInput, MeshError, error_of
+from meshnode.recovery import Reason
 
 LISTED = 15
 _VIEWS = {"evaluation": progress_bar, "optimisation": live_view, "selection": round_view}
@@ -191,9 +193,15 @@ def resume(
     node: MeshConnection,
     as_json: bool,
 ) -> None:
-    """Continue a paused or failed detached run."""
+    """Continue a paused or failed detached run. To continue an `exec`, repeat it with --reuse RUN."""
     body: dict[str, Any] = {"prices": prices} if prices else {}
-    if (target := resolve(run, node)).form == "sweep":
+    try:
+        target = resolve(run, node)
+    except MeshError as error:
+        if reason_of(error) != Reason.NO_LOCAL_NODE:
+            raise
+        raise MeshError(f"{error}; to continue an `exec`, repeat it with --reuse {run}") from None
+    if target.form == "sweep":
         _reject("sweep", {"--retry-failed": retry_failed or None})
         body["budget_usd"] = budget
     else:
@@ -270,8 +278,8 @@ def _detached_path(run: str, target: Target) -> str:
         which = f"run {run}" if run == target.run else f"{run!r} means run {target.run}, which"
         raise InvalidInput(
             f"{which} is not detached; give an id that `meshnode runs status` lists; to continue an attached "
-            f"evaluation, optimization or selection, repeat its command with --resume {target.run}; to free its space, "
-            "use `meshnode runs prune`"
+            f"evaluation, optimization or selection, repeat its command with --resume {target.run}, or for `exec` with "
+            "--reuse; to free its space, use `meshnode runs prune`"
         )
     if target.form == "upload":
         raise InvalidInput(

@@ -529,7 +529,7 @@ class LimitService:
         elif self._shares is not None and (left := self._shares.left(account)):
             cost, rest = distinct_dollars(charge.money / NANO, left / NANO)
             message += f": this call might cost {cost}, more than the {rest} that is left"
-            remedy = "set max_tokens on the call, or raise the budget"
+            remedy = "send a shorter prompt or a lower max_tokens, or raise the budget"
         if scope == "run":
             return BudgetUsedUp(message, run_id=name)
         flag = "" if scope == "model" else f"--{scope} "
