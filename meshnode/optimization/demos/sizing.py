@@ -66,12 +66,14 @@ async def fitted(
     drawn = [train[index] for index in shuffled(len(train), spec.seed)]
     resumed = None if run is None else run.resumed_from
     job = JobBudget(spec.program, spec.examples, spec.seed, spec.runs, request.k, request.test_share)
+    offering = sum(can_run(one, spec.program, spec.tags) for one in mesh.members())
 
     async def price() -> float:
         if resumed is not None and await asyncio.to_thread(resumed.load_checkpoint, spec.run) is not None:
             return 0.0  # it has decided without a sample
         evaluations = RoundEvaluations(mesh, spec, "auto")
         settings = replace(evaluations.settings, state=evaluations.state({"demos": drawn[-request.k :]}), cache=False)
+        settings = replace(settings, wait_out_outages=offering > 0)  # or it would wait for a mistyped program
         priced = BatchedEvaluation(mesh, spec.program, drawn[:PRICED_EXAMPLES], settings)
         with suppress(AppError):  # the round reports it
             await finishes(priced.run(range(len(priced.examples))), until)
@@ -89,7 +91,7 @@ async def fitted(
             return own_usd
         return None if (left_usd := await job.left_usd()) is None else min(left_usd, own_usd or left_usd)
 
-    nodes = min(MAX_VALIDATORS, max(1, sum(can_run(one, spec.program, spec.tags) for one in mesh.members())))
+    nodes = min(MAX_VALIDATORS, max(1, offering))
     teacher = teacher_cost(request.k, request.labelled if spec.predictors else 0)
     if (affordable := await stored_runs(run)) is None:
         if await budget() is None:
