@@ -16,8 +16,8 @@ from functools import partial
 from pathlib import Path
 from statistics import fmean
 
-from meshnode.evaluation.racing import Race, shuffled
-from meshnode.optimization.cost_rules import cheapest_on_target, is_confirmed, next_on_target
+from meshnode.evaluation.racing import Race, drop_trailing, shuffled
+from meshnode.optimization.cost_rules import cheapest_on_target, is_confirmed, is_like, next_on_target
 from meshnode.optimization.search_space import Candidate, Trial
 
 TARGETS = (30, 40, 50, 55, 60, 62, 65, 67, 70, 72, 74, 80)
@@ -66,11 +66,30 @@ def verdicts(cheap, size, seed, target=85, dear=97):
         trials.append(
             Trial(number=number, candidate=Candidate({"mesh_model": model}), scores=dict(enumerate(seen)), **fields)
         )
+
+    def best_among(rivals):
+        again = Race([one.number for one in rivals], size, drop_trailing)
+        while wanted := again.wanted():
+            for number, positions in wanted.items():
+                again.add(number, scores(number, len(positions)), [costs[number]] * len(positions))
+        return trials[again.leader]
+
+    def passes_strict_test(trial):
+        return is_confirmed(scores(trial.number, size // 2), target / 100, is_strict=True)
+
     first = chosen = trials[race.leader] if trials[race.leader].score >= target else None
     rejected = []
     while chosen is not None and not is_confirmed(scores(chosen.number, size // 2), target / 100):
+        similar = best_among([one for one in trials if is_like(one, chosen)])
+        if similar is not chosen and passes_strict_test(similar):
+            chosen = similar
+            break
         rejected.append(chosen)
-        chosen = next_on_target(trials, rejected, target)
+        if (chosen := next_on_target(trials, rejected, target)) is None and passes_strict_test(
+            best := best_among(trials)
+        ):
+            chosen = best
+            break
     return [one and truth[models[one.number]] for one in (first, chosen)]
 
 

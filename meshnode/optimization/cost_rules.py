@@ -15,9 +15,8 @@ FIRST_BATCH = 8  # enough to sort the entrants by cost
 MIN_TO_CONFIRM = 32
 Z_CONFIRM, Z_RULE_OUT = 2.8, 1.8  # missing the target is worse than missing the cheapest entrant
 SIMILAR_COST = 1.25  # costs within this factor count as equal
-Z_HELD_OUT = 1.28  # one-sided 90 %
-Z_LAST_TEST = 1.96  # for the best score, after others have failed: each further test is a chance to pass by luck
-DISTINCT_COST = 2.0  # on one model, only a candidate this much dearer than a rejected one is tested
+Z_HELD_OUT, Z_STRICT = 1.28, 1.96  # one-sided 90 % and 97.5 %
+DISTINCT_COST = 2.0  # of the candidates on a rejected one's model and up to this much dearer, only the best is tested
 
 
 def cheapest_on_target(
@@ -44,10 +43,22 @@ def cheapest_on_target(
     return _best_score(entrants, size, finalists)
 
 
-def is_confirmed(scores: Sequence[float], target: float, z: float = Z_HELD_OUT) -> bool:
-    """Whether scores on examples that did not choose a candidate are above `target` by `z` standard errors."""
-    error = stdev(scores) / math.sqrt(len(scores)) if len(scores) > 1 else 0.0
-    return bool(scores) and round(fmean(scores) - z * error - target, 8) >= 0
+def is_confirmed(scores: Sequence[float], target: float, *, is_strict: bool = False) -> bool:
+    """Whether scores on examples that did not choose a candidate are above `target` by a margin.
+
+    is_strict: use a wider one, because a similar candidate has failed, and each test is a chance to pass by luck.
+    """
+    deviation = stdev(scores) if len(scores) > 1 else 0.0
+    if is_strict and 0 < target < 1 and set(scores) <= {0, 1}:  # a lucky sample also understates the variance
+        deviation = max(deviation, math.sqrt(target * (1 - target)))
+    margin = (Z_STRICT if is_strict else Z_HELD_OUT) * deviation / math.sqrt(len(scores) or 1)
+    return bool(scores) and round(fmean(scores) - margin - target, 8) >= 0
+
+
+def is_like(trial: Trial, other: Trial) -> bool:
+    """Whether a trial uses the model of another, and costs at most a little more."""
+    has_same_model = trial.candidate.state.get(MODEL) == other.candidate.state.get(MODEL)
+    return has_same_model and (trial.usd_per_1000 or 0.0) <= DISTINCT_COST * (other.usd_per_1000 or 0.0)
 
 
 def next_on_target(trials: Iterable[Trial], rejected: Sequence[Trial], target: float) -> Trial | None:
@@ -55,11 +66,6 @@ def next_on_target(trials: Iterable[Trial], rejected: Sequence[Trial], target: f
 
     Among many similar candidates, one would pass the test by luck as well.
     """
-
-    def is_like(trial: Trial, other: Trial) -> bool:
-        has_same_model = trial.candidate.state.get(MODEL) == other.candidate.state.get(MODEL)
-        return has_same_model and (trial.usd_per_1000 or 0.0) <= DISTINCT_COST * (other.usd_per_1000 or 0.0)
-
     reached = (one for one in trials if one.scores and one.failed < one.examples and one.mean >= target)
     unlike = (one for one in reached if not any(is_like(one, other) for other in rejected))
     return min(unlike, key=lambda one: (one.usd_per_1000 or 0.0, one.number), default=None)

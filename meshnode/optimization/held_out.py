@@ -100,11 +100,11 @@ def measure(
     )
 
 
-def confirms(rows: Iterable[Row], target: float, z: float) -> bool:
-    """Whether a state's test rows confirm a target, in points. z: see `is_confirmed`."""
+def confirms(rows: Iterable[Row], target: float, *, is_strict: bool) -> bool:
+    """Whether a state's test rows confirm a target, in points. is_strict: see `is_confirmed`."""
     counted = [row for row in rows if not is_infrastructure_failure(row.error)]
     failed = failure_score([target / 100, *(row.score for row in counted if row.error is None)])
-    return is_confirmed([failed if row.error else row.score for row in counted], target / 100, z)
+    return is_confirmed([failed if row.error else row.score for row in counted], target / 100, is_strict=is_strict)
 
 
 def why_worse(result: Mapping[str, Any]) -> str | None:

@@ -33,7 +33,7 @@ from meshnode.models.limits.run_budget import within_budget
 from meshnode.models.request_types import Backend
 from meshnode.optimization import held_out, trial_progress
 from meshnode.optimization.concurrency import run_all
-from meshnode.optimization.cost_rules import Z_HELD_OUT, Z_LAST_TEST, cheapest_on_target, drop_dominated, next_on_target
+from meshnode.optimization.cost_rules import cheapest_on_target, drop_dominated, is_like, next_on_target
 from meshnode.optimization.demo_kinds import KINDS, LARGER_SET, affords_larger, kind_of
 from meshnode.optimization.finite import WithoutRepeats
 from meshnode.optimization.history import History
@@ -552,56 +552,66 @@ class Optimizer:
                 await self._settle_scores(())
 
     async def _test_best(self) -> None:
-        """Test the best state. If that does not confirm its target, test the next cheapest, or else the best score."""
+        """Test the best state. If that does not confirm its target, test further ones, from the cheapest up."""
         if not self._test or all(trial.failed == trial.examples for trial in self.done.values()):
             return
         self._is_testing = True
         tested: dict[int, BatchedEvaluation] = {}
+        scored: dict[int, BatchedEvaluation] = {}
         trials, target, rejected = self._trials(), self._space.target, list[Trial]()
+        states = [self.done[one.number] for one in self._by_state.values()]
         best: Trial | None = best_of(trials)
         try:
             while best is not None and target is not None and (rejected or best.meets_target):
-                if await self._test_for_target(best, tested, Z_HELD_OUT):
+                if await self._test_for_target(best, tested, is_strict=False):
+                    return
+                similar = await self._race_again(best, [one for one in states if is_like(one, best)], scored)
+                if similar is not best and await self._test_for_target(similar, tested, is_strict=True):
                     return
                 rejected.append(best)
                 best = next_on_target(trials, rejected, target)
             best = best_of([replace(trial, meets_target=False) for trial in trials])
-            await self._test_for_target(await self._race_again(best) if rejected else best, tested, Z_LAST_TEST)
+            best = await self._race_again(best, states, scored) if rejected else best
+            await self._test_for_target(best, tested, is_strict=True)
         finally:
-            for evaluation in tested.values():
+            for evaluation in (*tested.values(), *scored.values()):
                 self._runner.close(evaluation)
+            if rejected and self._best().meets_target:
+                self._runner.warnings.add(
+                    f"a cheaper candidate reached the target on the scoring set, but {len(self._test)} test examples "
+                    "did not confirm that; more test examples may"
+                )
 
-    async def _test_for_target(self, trial: Trial, tested: dict[int, BatchedEvaluation], z: float) -> bool:
-        """Make a trial the result, test it, and return whether it meets the target. z: see `is_confirmed`."""
+    async def _test_for_target(self, trial: Trial, tested: dict[int, BatchedEvaluation], *, is_strict: bool) -> bool:
+        """Make a trial the result, test it, and return whether it meets the target. is_strict: see `is_confirmed`."""
         try:
             await self._run_test(trial.number, tested)
         finally:  # if the budget ends, the finished rows decide
             rows, target = tested[trial.number].rows.values() if trial.number in tested else (), self._space.target
-            is_met = target is not None and trial.mean >= target and held_out.confirms(rows, target, z)
+            is_met = (
+                target is not None and trial.mean >= target and held_out.confirms(rows, target, is_strict=is_strict)
+            )
             self._choice = replace(trial, meets_target=is_met, dropped=False)
         return is_met
 
-    async def _race_again(self, best: Trial) -> Trial:
-        """Return the trial with the best score. A race for a target has also dropped trials for their cost alone."""
-        states = (self.done[one.number] for one in self._by_state.values())
-        trials = {one.number: one for one in (best, *states) if one.failed < one.examples}
-        if not any(one.dropped for one in trials.values()):
+    async def _race_again(self, best: Trial, rivals: Sequence[Trial], scored: dict[int, BatchedEvaluation]) -> Trial:
+        """Return the one with the best score; a race for a target drops trials for their cost. scored: by trial."""
+        trials = {one.number: one for one in (best, *rivals) if one.failed < one.examples}
+        if len(trials) < 2:
             return best
-        entrants: dict[int, BatchedEvaluation] = {}
-        try:
-            for number, trial in trials.items():
-                entrants[number] = await self._runner.open(number, trial.candidate.state, self._space.examples)
-            race = Race(entrants, len(self._order), partial(drop_trailing, finalists=self._space.rules.finalists))
-            async with aclosing(self._race_runner(race, entrants, is_racing=True).steps()) as steps:
-                async for _ in steps:
-                    pass
-            found = await self._run_in_full(race.leader, trials[race.leader].candidate, entrants[race.leader])
-        finally:
-            for evaluation in entrants.values():
-                self._runner.close(evaluation)
+        for number in sorted(trials.keys() - scored.keys()):
+            scored[number] = await self._runner.open(number, trials[number].candidate.state, self._space.examples)
+        entrants = {number: scored[number] for number in trials}
+        race = Race(entrants, len(self._order), partial(drop_trailing, finalists=self._space.rules.finalists))
+        async with aclosing(self._race_runner(race, entrants, is_racing=True).steps()) as steps:
+            async for _ in steps:
+                pass
+        if race.leader == best.number:
+            return best
+        found = await self._run_in_full(race.leader, trials[race.leader].candidate, entrants[race.leader])
         if found.failed_indexes:
             found = with_failure_score(found, failure_score(real_scores([*self.done.values(), found])))
-        return found if found.score > best.score else best
+        return found
 
     async def _run_test(self, number: int, tested: dict[int, BatchedEvaluation]) -> None:
         """Run the base and a trial on the test examples. If the budget ends, the finished pairs count."""

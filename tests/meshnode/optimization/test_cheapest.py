@@ -1,5 +1,6 @@
 """Searches over models, on a real node with two priced models behind a scripted server."""
 
+import asyncio
 import json
 import re
 
@@ -20,11 +21,11 @@ DATA = [{"text": f"ticket {n} on topic{n % 4}", "answer": f"team{n % 4}"} for n 
 SEARCH = {"models": ["small", "big"], "max_demos": 4, "max_trials": 6}
 
 
-async def respond(request, write):
+async def respond(request, write, is_known=False):
     """The big model is always right, and the small one if a demo has the ticket's topic."""
     prompt = request.json["messages"][-1]["content"]
     *shown, topic = re.findall(r"topic(\d)", prompt)
-    answer = f"team{topic}" if request.json["model"] == "big" or topic in shown else "unknown"
+    answer = f"team{topic}" if is_known or request.json["model"] == "big" or topic in shown else "unknown"
     await completion(answer, usage={"prompt_tokens": 125 + len(prompt) // 4, "completion_tokens": 6})(request, write)
 
 
@@ -111,6 +112,30 @@ async def test_a_detached_search_takes_the_big_model_if_the_small_one_falls_shor
     found = await nodes["a"].optimize("route", DATA[:32], models=["small"], max_demos=1, max_trials=3, target=85)
     assert not found.to_json()["meets_target"]
     assert 0 < found.score == max(trial.score for trial in found.trials if not trial.dropped)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("max_demos", "model"), [(4, "small"), (0, "big")])
+async def test_a_failed_test_tries_the_same_model_before_an_expensive_one(nodes, stub, max_demos, model):
+    """The small model knows most of the scoring set, and needs demos for the test."""
+
+    async def respond_overfit(request, write):
+        *_, text = request.json["messages"][-1]["content"].splitlines()
+        await respond(request, write, is_known="unseen" not in text and "0 on" not in text)
+
+    stub.answer_by(respond_overfit)
+    test = [one | {"text": f"unseen {one['text']}"} for one in DATA[:32]]
+    options = SEARCH | {"max_demos": max_demos, "target": 85, "test": test}
+    found = await nodes["a"].optimize("route", DATA[32:], **options)
+    assert (found.state["mesh_model"], found.meets_target) == (model, True)
+    assert any("did not confirm" in one for one in found.warnings) == (model == "big")
+
+
+@pytest.mark.slow
+async def test_a_selection_with_a_budget_does_not_wait_for_a_mistyped_program(nodes):
+    client = await nodes.start("client", role="client")
+    with pytest.raises(meshnode.UnknownMethod, match="has the program 'rout'"):
+        await asyncio.wait_for(client.demos.select("rout", DATA, metric="exact", budget_usd=1), 60)
 
 
 @pytest.mark.slow
