@@ -80,6 +80,8 @@ def print_selection(found: dict[str, Any], *, as_json: bool) -> None:
         (print_status if as_json else print_line)(
             f"The program scores better without demos: {tested['base_score']:.2f}, against {tested['score']:.2f} with "
             f"them, on {tested['examples']} held-out examples."
+            + " That may be chance."
+            * (tested["difference_interval"][1] >= 0)
         )
     if as_json:
         print_json(found)

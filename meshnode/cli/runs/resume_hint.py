@@ -43,7 +43,7 @@ def resume_command(arguments: Sequence[str], run: str, without: Collection[str] 
 def _hint(run: str, *, needs_budget: bool) -> str:
     """needs_budget: with the same budget, the run would stop again immediately."""
     context, more = click.get_current_context(), " --budget-usd MORE" if needs_budget else ""
-    if any(len(context.params.get(name, ())) > 1 for name in ("models", "states")) and "race" in context.params:
+    if context.command.name == "eval" and any(len(context.params[name]) > 1 for name in ("models", "states")):
         return f"to resume it, repeat the command with only its own --model and --state, and --resume {run}{more}"
     # In `optimize`, --budget is not a spelling of --budget-usd.
     budget = next((one.opts for one in context.command.params if needs_budget and "--budget-usd" in one.opts), [])

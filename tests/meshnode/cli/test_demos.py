@@ -70,6 +70,7 @@ def test_a_better_score_without_demos_comes_first_on_one_scale_with_host_names(t
     monkeypatch.setattr("meshnode.cli.optimize.demos.post_for_lines", lambda *_, **__: [{"result": result}])
     first, *_, last = CliRunner().invoke(select, ["qa", str(data)]).stdout.strip().splitlines()
     assert first.startswith("The program scores better without demos: 70.00, against 60.00")
+    assert first.endswith("That may be chance.")
     assert last.split()[:2] == ["75.00", "host-a"]
 
 
