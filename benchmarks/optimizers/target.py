@@ -80,8 +80,8 @@ def verdicts(cheap, size, seed, target=85, dear=97):
     first = chosen = trials[race.leader] if trials[race.leader].score >= target else None
     rejected = []
     while chosen is not None and not is_confirmed(scores(chosen.number, size // 2), target / 100):
-        similar = best_among([one for one in trials if is_like(one, chosen)])
-        if similar is not chosen and passes_strict_test(similar):
+        similar = best_among([one for one in trials if is_like(one, chosen) and one is not chosen])
+        if passes_strict_test(similar):
             chosen = similar
             break
         rejected.append(chosen)

@@ -559,19 +559,21 @@ class Optimizer:
         tested: dict[int, BatchedEvaluation] = {}
         scored: dict[int, BatchedEvaluation] = {}
         trials, target, rejected = self._trials(), self._space.target, list[Trial]()
-        states = [self.done[one.number] for one in self._by_state.values()]
+        first = {digest(one.candidate.state): one.number for one in reversed(trials) if one.is_scored}.values()
+        usable = [one for one in trials if one.number in first and one.failed < one.examples]
         best: Trial | None = best_of(trials)
         try:
             while best is not None and target is not None and (rejected or best.meets_target):
                 if await self._test_for_target(best, tested, is_strict=False):
                     return
-                similar = await self._race_again(best, [one for one in states if is_like(one, best)], scored)
-                if similar is not best and await self._test_for_target(similar, tested, is_strict=True):
+                similar = [one for one in usable if is_like(one, best) and one.number != best.number]
+                other = await self._race_again(similar, scored)
+                if other and other.mean >= target and await self._test_for_target(other, tested, is_strict=True):
                     return
                 rejected.append(best)
                 best = next_on_target(trials, rejected, target)
-            best = best_of([replace(trial, meets_target=False) for trial in trials])
-            best = await self._race_again(best, states, scored) if rejected else best
+            best = await self._race_again(usable, scored) if rejected else None
+            best = best or best_of([replace(trial, meets_target=False) for trial in trials])
             await self._test_for_target(best, tested, is_strict=True)
         finally:
             for evaluation in (*tested.values(), *scored.values()):
@@ -594,11 +596,10 @@ class Optimizer:
             self._choice = replace(trial, meets_target=is_met, dropped=False)
         return is_met
 
-    async def _race_again(self, best: Trial, rivals: Sequence[Trial], scored: dict[int, BatchedEvaluation]) -> Trial:
+    async def _race_again(self, rivals: Sequence[Trial], scored: dict[int, BatchedEvaluation]) -> Trial | None:
         """Return the one with the best score; a race for a target drops trials for their cost. scored: by trial."""
-        trials = {one.number: one for one in (best, *rivals) if one.failed < one.examples}
-        if len(trials) < 2:
-            return best
+        if not (trials := {one.number: one for one in rivals}):
+            return None
         for number in sorted(trials.keys() - scored.keys()):
             scored[number] = await self._runner.open(number, trials[number].candidate.state, self._space.examples)
         entrants = {number: scored[number] for number in trials}
@@ -606,8 +607,6 @@ class Optimizer:
         async with aclosing(self._race_runner(race, entrants, is_racing=True).steps()) as steps:
             async for _ in steps:
                 pass
-        if race.leader == best.number:
-            return best
         found = await self._run_in_full(race.leader, trials[race.leader].candidate, entrants[race.leader])
         if found.failed_indexes:
             found = with_failure_score(found, failure_score(real_scores([*self.done.values(), found])))

@@ -117,11 +117,11 @@ async def test_a_detached_search_takes_the_big_model_if_the_small_one_falls_shor
 @pytest.mark.slow
 @pytest.mark.parametrize(("max_demos", "model"), [(4, "small"), (0, "big")])
 async def test_a_failed_test_tries_the_same_model_before_an_expensive_one(nodes, stub, max_demos, model):
-    """The small model knows most of the scoring set, and needs demos for the test."""
+    """The small model knows the scoring set, and needs demos for the test."""
 
     async def respond_overfit(request, write):
         *_, text = request.json["messages"][-1]["content"].splitlines()
-        await respond(request, write, is_known="unseen" not in text and "0 on" not in text)
+        await respond(request, write, is_known="unseen" not in text)
 
     stub.answer_by(respond_overfit)
     test = [one | {"text": f"unseen {one['text']}"} for one in DATA[:32]]
