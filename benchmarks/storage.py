@@ -83,7 +83,9 @@ class Hosts:
 
     async def stored_mb(self):
         await asyncio.sleep(SETTLE_S)
-        return sum(one.lstat().st_size for one in (*self.root.glob("?.db*"), *self.root.glob("?-apps/**/*"))) / MB
+        # "downloads" has the models that this machine's user has downloaded.
+        cached = (one for one in self.root.glob("?-apps/**/*") if "downloads" not in one.relative_to(self.root).parts)
+        return sum(one.lstat().st_size for one in (*self.root.glob("?.db*"), *cached)) / MB
 
     def cpu_s(self):
         running = (one.popen for one in self.nodes.values() if one.popen.poll() is None)

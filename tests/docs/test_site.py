@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 import meshnode
-from tests.docs.pages import PAGES, ROOT, blocks, tokens
+from tests.docs.pages import PAGES, ROOT, blocks, sections, tokens
 
 DOCS = ROOT / "docs"
 
@@ -67,3 +67,25 @@ async def test_the_documented_provider_serves_requests(tmp_path: Path, monkeypat
         response = await node.models.chat("loud", "why not")
         assert (response.text, response.usage.completion) == ("WHY NOT", 2)
         assert [text async for text in node.models.stream("loud", "why")] == ["WHY"]
+
+
+def test_a_topic_page_has_its_guarantees_early_and_its_special_cases_last() -> None:
+    navigation = tomllib.loads((DOCS / "site.toml").read_text())["project"]["nav"]
+    topics = [part for part in navigation if part.keys() & {"The mesh", "Scripts", "Programs", "Models", "Operations"}]
+    pages = [page for page in pages_in(topics) if page.parent == DOCS and page.name != "troubleshooting.md"]
+    headings = {page.name: re.findall(r"^## (.*)", page.read_text(), re.MULTILINE) for page in pages}
+    assert "channels.md" in headings
+    assert [name for name, found in headings.items() if "Guarantees" not in found[:2]] == []
+    assert [name for name, found in headings.items() if "Special cases" in found[:-1]] == []
+
+
+def test_only_the_upgrade_page_names_earlier_releases() -> None:
+    releases = set(re.findall(r"^## (\d\S+)", (ROOT / "CHANGELOG.md").read_text(), re.MULTILINE)[1:])
+    versions = {page.name: set(re.findall(r"(?<![\d.])\d\.\d+\.\d+\b(?!\.\d)", page.read_text())) for page in PAGES}
+    assert {name: found & releases for name, found in versions.items() if found & releases}.keys() == {"upgrading.md"}
+
+
+def test_redirects_lead_to_a_page_or_a_heading() -> None:
+    redirects = tomllib.loads((DOCS / "site.toml").read_text())["project"]["plugins"]["redirects"]["redirect_maps"]
+    targets = [target.partition("#") for target in redirects.values()]
+    assert [(name, anchor) for name, _, anchor in targets if anchor not in ("", *sections(ROOT / name))] == []
