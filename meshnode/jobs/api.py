@@ -12,7 +12,7 @@ from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Any, Unpack
+from typing import TYPE_CHECKING, Any, Unpack
 
 import msgspec
 import structlog
@@ -46,6 +46,7 @@ from meshnode.jobs.handle import follow_log as follow_log
 from meshnode.jobs.host import JobHost, no_host
 from meshnode.jobs.in_place import InPlaceExecution, Invocation, title_of
 from meshnode.jobs.job_secrets import erase_secrets, erase_secrets_of_ended_jobs, seal
+from meshnode.jobs.local_command import LocalCommand
 from meshnode.jobs.parts import KIND, JobState, json_part
 from meshnode.jobs.reader import JobReader, JobResult
 from meshnode.jobs.recovery import maintain_folders
@@ -64,6 +65,9 @@ from meshnode.shipping.project import project_chunks
 from meshnode.shipping.sealing import UNSEALED_WARNING, Sealer, has_settings, older_hosts
 from meshnode.storage.copies import Delta, Part, fence_of
 from meshnode.storage.runs import LAST, NAME, Run, new_run, new_run_id, resolve_run, user_in
+
+if TYPE_CHECKING:  # a node should not load its certificate library
+    from meshnode.jobs.proxy.server import VendorProxy
 
 log = structlog.get_logger("meshnode.jobs")
 
@@ -326,17 +330,24 @@ class Jobs:
         return job, interrupted if running.cancelled() else running.result()
 
     async def run_in_place(
-        self, invocation: Invocation, options: Mapping[str, object]
+        self,
+        command: LocalCommand,
+        options: Mapping[str, object],
+        notify: Callable[[str], None],
+        *,
+        on_reuse: Callable[[Reuse], None] = lambda _: None,
+        proxy: VendorProxy | None = None,
+        line_with_proxy: str = "meshnode exec --proxy -- COMMAND",
     ) -> tuple[JobReader, MeshError | None]:
-        """Like `run_here`, for a command that runs once, where it is."""
-        command = invocation.command
+        """Like `run_here`, for a command that runs once, where it is. See `Invocation` for the arguments."""
         given, folder = {"command": title_of(command.words), "project": {"files": []}}, readable(os.getcwd())
         request = msgspec.convert({**options, **given}, JobRequest)
         request.check_options()
         if request.reuse is not None:
             reuse = await self.check_reuse(request.reuse, folder, command.variables)
             request = msgspec.structs.replace(request, reuse=reuse.run)
-            invocation.on_reuse(reuse)
+            on_reuse(reuse)
+        invocation = Invocation(command, notify, request.budget_usd is not None, proxy, line_with_proxy)
         settings = {FOLDER_SETTING: folder, SERVERS_SETTING: " ".join(exported_servers(command.variables))}
         site, writer, job = await self._store_here(request, read_in_thread(iter(())), settings)
         try:

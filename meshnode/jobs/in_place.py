@@ -25,7 +25,6 @@ from meshnode.jobs.local_command import LocalCommand
 from meshnode.jobs.process import GRACE_S
 from meshnode.jobs.replay.attempt_gateway import AttemptGateway, open_attempt_gateway
 from meshnode.jobs.replay.server_checks import MODEL_HOST
-from meshnode.jobs.reuse import Reuse
 from meshnode.jobs.startup._meshnode_evaluations import FILE as EVALUATIONS_VARIABLE
 from meshnode.jobs.startup._meshnode_redirect import is_direct
 from meshnode.jobs.unseen_connections import UnseenConnections
@@ -67,7 +66,6 @@ class Invocation:
 
     command: LocalCommand
     notify: Callable[[str], None]
-    on_reuse: Callable[[Reuse], None]
     has_budget: bool
     proxy: VendorProxy | None
     line_with_proxy: str

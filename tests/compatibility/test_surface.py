@@ -8,6 +8,7 @@ import pytest
 
 from meshnode.evaluation.metrics import normalize
 from meshnode.integrations.dspy.optimizers import MeshEvaluate
+from meshnode.jobs.api import Jobs
 from tests.compatibility.releases import HERE, RELEASES
 from tests.compatibility.surface import interfaces, parameters, python_api
 
@@ -88,3 +89,9 @@ def test_mesh_slots_sets_the_thread_count_of_an_evaluation():
     devset = [dspy.Example(number=number).with_inputs("number") for number in range(threads)]
     evaluate = MeshEvaluate(mesh_slots=lambda: 16, devset=devset, metric=lambda *_: True)
     assert evaluate(lambda number: dspy.Prediction(answer=all_running.wait())).score == 100
+
+
+def test_run_in_place_keeps_its_released_arguments():
+    """The recorded surfaces lack this method, because the API reference does not list it."""
+    required = [name for name, _, is_optional in parameters(Jobs.run_in_place) if not is_optional]
+    assert required == ["self", "command", "options", "notify"]

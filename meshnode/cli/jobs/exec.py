@@ -67,7 +67,6 @@ def exec_command(words: tuple[str, ...], proxy: bool, node: MeshConnection, **op
         from consensus.machines.ledger import NANO
         from meshnode.cli.connection.temporary_node import run_on_temporary_node
         from meshnode.evaluation.spending import spent_on
-        from meshnode.jobs.in_place import Invocation
         from meshnode.jobs.local_command import LocalCommand
         from meshnode.models.limits.budget_refusals import take_refusals
 
@@ -76,11 +75,12 @@ def exec_command(words: tuple[str, ...], proxy: bool, node: MeshConnection, **op
 
     command, budget_usd = LocalCommand(words), options["budget_usd"]
     vendor_proxy = VendorProxy(options["direct"], _say) if proxy else None
-    on_reuse = partial(print_reuse, say=_say)
-    invocation = Invocation(command, _say, on_reuse, budget_usd is not None, vendor_proxy, _command_line(proxy=True))
+    on_reuse, line_with_proxy = partial(print_reuse, say=_say), _command_line(proxy=True)
 
     async def execute(temporary: Node) -> tuple[JobResult, Spent | None, MeshError | None, float]:
-        job, error = await temporary.jobs.run_in_place(invocation, options)
+        job, error = await temporary.jobs.run_in_place(
+            command, options, _say, on_reuse=on_reuse, proxy=vendor_proxy, line_with_proxy=line_with_proxy
+        )
         if error is not None and not command.has_started:
             raise error
         is_own_budget = isinstance(error, BudgetUsedUp) and error.run_id == job.run_id
