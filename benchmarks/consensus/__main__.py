@@ -32,7 +32,7 @@ import urllib.request
 from collections.abc import Iterator
 from pathlib import Path
 
-from benchmarks.measure import Rate, StealMeter, ratios
+from benchmarks.measure import Rate, StealMeter, median, ratios
 from benchmarks.transports import MODES, environment
 
 NODE = "benchmarks.consensus.node"
@@ -156,7 +156,7 @@ class Etcd:
 
 def show(name: str, what: str, in_flight: int, runs: list[Rate]) -> None:
     """Print the medians."""
-    rate = Rate(*(statistics.median(getattr(run, key) for run in runs) for key in ("per_s", "p50_us", "p99_us")))
+    rate = median(runs)
     times = f"p50 {rate.p50_us:>6.0f} us  p99 {rate.p99_us:>6.0f} us"
     print(f"{name:<10} {what:<6} {in_flight:>5} in flight {rate.per_s:>9.0f}/s  {times}", flush=True)
 

@@ -18,6 +18,7 @@ from meshnode.cli.common.output import print_status
 from meshnode.cli.connection.flags import mesh_options, no_mesh_option
 from meshnode.cli.connection.mesh_connection import MeshConnection
 from meshnode.cli.jobs.reuse import print_reuse
+from meshnode.core.text.counts import counted
 from meshnode.core.text.money import dollars, explain_unconfirmed, plus_unconfirmed
 from meshnode.errors import AppError, BudgetUsedUp, JoinError, MeshError, NoLeader, Unreachable
 
@@ -140,7 +141,7 @@ def _report(result: JobResult, spent: Spent | None, budget_usd: float | None) ->
     masked = f" ({replay.masked:,} with another time or id)" if replay.masked else ""
     cost = dollars(spent.usd) + plus_unconfirmed(spent.unconfirmed_usd) if spent else dollars(0.0)
     limit = "with no budget" if budget_usd is None else f"of {dollars(budget_usd)}"
-    new = f"{replay.requested:,} new response{'s' * (replay.requested != 1)}"
+    new = counted(replay.requested, "new response")
     _say(f"run {result.run}: {new}{replayed}{masked}; spent {cost} {limit}")
 
 

@@ -77,11 +77,10 @@ def print_selection(found: dict[str, Any], *, as_json: bool) -> None:
     from meshnode.optimization.dspy_state import for_display
 
     if (tested := found.get("held_out")) and tested["difference"] < 0:
+        doubt = " That may be chance." if tested["difference_interval"][1] >= 0 else ""
         (print_status if as_json else print_line)(
             f"The program scores better without demos: {tested['base_score']:.2f}, against {tested['score']:.2f} with "
-            f"them, on {tested['examples']} held-out examples."
-            + " That may be chance."
-            * (tested["difference_interval"][1] >= 0)
+            f"them, on {tested['examples']} held-out examples.{doubt}"
         )
     if as_json:
         print_json(found)
