@@ -67,28 +67,27 @@ def verdicts(cheap, size, seed, target=85, dear=97):
             Trial(number=number, candidate=Candidate({"mesh_model": model}), scores=dict(enumerate(seen)), **fields)
         )
 
-    def best_among(rivals):
+    def confirmed_among(rivals):
+        """Race them again for the best score. Return the winner if it reaches the target and passes the strict test."""
         again = Race([one.number for one in rivals], size, drop_trailing)
         while wanted := again.wanted():
             for number, positions in wanted.items():
                 again.add(number, scores(number, len(positions)), [costs[number]] * len(positions))
-        return trials[again.leader]
-
-    def passes_strict_test(trial):
-        return is_confirmed(scores(trial.number, size // 2), target / 100, is_strict=True)
+        seen = again.entrant(again.leader).scores
+        if 100 * fmean([*seen, *scores(again.leader, size - len(seen))]) < target:
+            return None
+        is_met = is_confirmed(scores(again.leader, size // 2), target / 100, is_strict=True)
+        return trials[again.leader] if is_met else None
 
     first = chosen = trials[race.leader] if trials[race.leader].score >= target else None
     rejected = []
     while chosen is not None and not is_confirmed(scores(chosen.number, size // 2), target / 100):
-        similar = best_among([one for one in trials if is_like(one, chosen) and one is not chosen])
-        if passes_strict_test(similar):
+        if similar := confirmed_among([one for one in trials if is_like(one, chosen) and one is not chosen]):
             chosen = similar
             break
         rejected.append(chosen)
-        if (chosen := next_on_target(trials, rejected, target)) is None and passes_strict_test(
-            best := best_among(trials)
-        ):
-            chosen = best
+        if (chosen := next_on_target(trials, rejected, target)) is None:
+            chosen = confirmed_among(trials)
             break
     return [one and truth[models[one.number]] for one in (first, chosen)]
 

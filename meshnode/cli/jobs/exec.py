@@ -140,6 +140,7 @@ def _report(result: JobResult, spent: Spent | None, budget_usd: float | None) ->
     replayed = f", {replay.replayed:,} of {replay.recorded:,} replayed" if replay.recorded else ""
     masked = f" ({replay.masked:,} with another time or id)" if replay.masked else ""
     cost = dollars(spent.usd) + plus_unconfirmed(spent.unconfirmed_usd) if spent else dollars(0.0)
+    cost = f"at least {cost}" if spent and spent.lacks else cost
     limit = "with no budget" if budget_usd is None else f"of {dollars(budget_usd)}"
     new = counted(replay.requested, "new response")
     _say(f"run {result.run}: {new}{replayed}{masked}; spent {cost} {limit}")

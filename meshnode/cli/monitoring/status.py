@@ -15,6 +15,7 @@ from meshnode.cli.connection.mesh_connection import MeshConnection
 from meshnode.core.channel_drops import lost_messages
 from meshnode.core.host.node_registry import running
 from meshnode.core.host.setup_advice import start_with
+from meshnode.core.text.counts import counted
 
 _on = host_option("The node, by name or id [the local node, or the seed].")
 #: Fields of a status that appear only if they are set. A node without a log has no term or commit index.
@@ -33,7 +34,7 @@ def members(releases: bool, node: MeshConnection, as_json: bool) -> None:
         return
     all_members, found = found, [one for one in found if not is_past_client(one)]
     if past := len(all_members) - len(found):
-        print_status(f"omitted {past} departed client{'s' if past > 1 else ''}; --json lists all members")
+        print_status(f"omitted {counted(past, 'departed client')}; --json lists all members")
     if releases:
         rows = ((one["name"], one["state"], one["release"], one["format"], one["app"]) for one in found)
         print_table(("name", "state", "release", "#format", "app"), rows)
@@ -83,10 +84,10 @@ def status(host: str | None, node: MeshConnection, as_json: bool) -> None:
             ((one["name"], "yes" if one["votes"] else "no", one["reason"]) for one in votes),
         )
     channels = {name: one | {"dropped": lost_messages(one)} for name, one in (found.get("channels") or {}).items()}
-    counted = ("sent", "received", "in_flight", "queued", "dropped", "links")
+    columns = ("sent", "received", "in_flight", "queued", "dropped", "links")
     print_table(
-        ("channel", *(f"#{name.replace('_', ' ')}" for name in counted)),
-        ((name, *(counts.get(column) or 0 for column in counted)) for name, counts in channels.items()),
+        ("channel", *(f"#{name.replace('_', ' ')}" for name in columns)),
+        ((name, *(counts.get(column) or 0 for column in columns)) for name, counts in channels.items()),
     )
 
 

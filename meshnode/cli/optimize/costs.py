@@ -87,7 +87,9 @@ def target_pairs(result: Mapping[str, Any]) -> dict[str, str]:
         return {}
     if not result["meets_target"]:
         why = "not confirmed by the held-out examples" if result["score"] >= target else "not met by any candidate"
-        return {"target": f"{target:g}: {why}; the result is the one with the best score"}
+        is_cut = result.get("complete") is False
+        ending = " before the budget ran out" if is_cut else "; the result is the one with the best score"
+        return {"target": f"{target:g}: {why}{ending}"}
     verdict = f"{target:g}: met on the scoring set"
     if (held_out := result.get("held_out")) is not None:
         if held_out["score"] < target:

@@ -200,7 +200,8 @@ def resume(
     except MeshError as error:
         if reason_of(error) != Reason.NO_LOCAL_NODE:
             raise
-        raise MeshError(f"{error}; to continue an `exec`, repeat it with --reuse {run}") from None
+        hint = f"to continue an `exec`, repeat it with --reuse {run}"
+        raise MeshError(f"{error}; {hint}", reason=Reason.NO_LOCAL_NODE) from None
     if target.form == "sweep":
         _reject("sweep", {"--retry-failed": retry_failed or None})
         body["budget_usd"] = budget

@@ -14,7 +14,7 @@ const runTitle = (run, href) => [make("a", { href }, run.program), make("span", 
 // Format the spend of a listed run: as stored with it, or else as the mesh has recorded it.
 function runSpend(run) {
   const spent = run.spent ?? state.runSpend.get(run.run_id);
-  if (spent?.usd || run.cost_usd) return usd(spent?.usd || run.cost_usd);
+  if (spent?.usd || run.cost_usd) return spentOf({ usd: spent?.usd || run.cost_usd, lacks: spent?.lacks });
   return spent ? spentOf(spent) : "–";
 }
 
@@ -31,7 +31,7 @@ function describeProgress(run) {
     run.score !== null && run.metric !== NO_METRIC && run.done > 0 && `${["evaluation", "job"].includes(run.kind) ? "score" : "best score"} ${run.score.toFixed(2)}`,
     failed && `${formatNumber(failed)} failed${infrastructure ? ` (${formatNumber(infrastructure)} infrastructure)` : ""}`,
     left && `about ${formatEta(left)} left`,
-    run.spent_usd !== null && `spent ${run.spend_lacks?.length ? "at least " : ""}${run.progress?.spent ? spentOf(run.progress.spent) : spentOf({ usd: run.spent_usd, unconfirmed_usd: run.unconfirmed_usd })}`,
+    run.spent_usd !== null && `spent ${spentOf({ ...(run.progress?.spent ?? { usd: run.spent_usd, unconfirmed_usd: run.unconfirmed_usd }), lacks: run.spend_lacks })}`,
     run.budget !== null && `budget ${usd(run.budget)}`,
     run.status === "running" && `${run.kind === "job" ? "on" : "coordinator"} ${isolate(run.owner)}`,
     run.by && `by ${isolate(run.by)}`,

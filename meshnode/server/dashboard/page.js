@@ -83,10 +83,11 @@ const usd = (value) => (value === 0 ? "$0" : `$${value >= 0.1 ? value.toFixed(2)
 
 // Format a run's cost. Unpriced calls are listed separately, because "$0" would imply they were free.
 // Runs from the first releases do not record how many calls were unpriced.
-function spentOf({ usd: known, unpriced_calls: unpriced, unconfirmed_usd: unconfirmed }) {
-  if (unconfirmed) return `${spentOf({ usd: known, unpriced_calls: unpriced ?? 0 })}, plus ${usd(unconfirmed)} unconfirmed`;
-  if (unpriced && known) return `${usd(known)}, and ${formatNumber(unpriced)} ${unpriced === 1 ? "call" : "calls"} of unknown price`;
-  return unpriced || (unpriced === undefined && !known) ? "price unknown" : usd(known);
+function spentOf({ usd: known, unpriced_calls: unpriced, unconfirmed_usd: unconfirmed, lacks }) {
+  if (unconfirmed) return `${spentOf({ usd: known, unpriced_calls: unpriced ?? 0, lacks })}, plus ${usd(unconfirmed)} unconfirmed`;
+  const amount = `${lacks?.length ? "at least " : ""}${usd(known)}`;
+  if (unpriced && known) return `${amount}, and ${formatNumber(unpriced)} ${unpriced === 1 ? "call" : "calls"} of unknown price`;
+  return unpriced || (unpriced === undefined && !known) ? "price unknown" : amount;
 }
 
 function bytes(value) {

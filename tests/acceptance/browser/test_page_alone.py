@@ -220,28 +220,27 @@ def test_headings_and_origins_are_legible_on_a_phone(page: Page) -> None:  # noq
 
 
 @pytest.mark.parametrize(
-    ("usd", "unpriced", "said"),
+    ("fields", "said"),
     [
-        (0, 3, "price unknown"),
-        (0, None, "price unknown"),
-        (0, 0, "$0"),
-        (1.5, 1, "$1.50, and 1 call of unknown price"),
-        (1.5, 0, "$1.50"),
-        (1.5, None, "$1.50"),
+        ({"usd": 0, "unpriced_calls": 3}, "price unknown"),
+        ({"usd": 0}, "price unknown"),  # older runs lack the count
+        ({"usd": 0, "unpriced_calls": 0}, "$0"),
+        ({"usd": 1.5, "unpriced_calls": 1}, "$1.50, and 1 call of unknown price"),
+        ({"usd": 1.5, "unpriced_calls": 0}, "$1.50"),
+        ({"usd": 1.5}, "$1.50"),
+        ({"usd": 1.5, "lacks": ["host-b"]}, "at least $1.50"),
+        ({"usd": 1.5, "lacks": ["host-b"], "unconfirmed_usd": 1.25}, "at least $1.50, plus $1.25 unconfirmed"),
     ],
 )
 def test_unknown_price_is_not_shown_as_zero(
     page: Page,  # noqa: F811
     complaints: list[str],  # noqa: F811
-    usd: float,
-    unpriced: int | None,
+    fields: dict[str, object],
     said: str,
 ) -> None:
     from playwright.sync_api import expect
 
-    spent = {"usd": usd, "calls": 3, "prompt_tokens": 9, "completion_tokens": 9}
-    if unpriced is not None:  # older runs lack this field
-        spent["unpriced_calls"] = unpriced
+    spent = {**fields, "calls": 3, "prompt_tokens": 9, "completion_tokens": 9}
     about = {"run_id": "x", "program": "qa", "kind": "evaluation", "standing": "done", "created": 1, "metric": "exact"}
     statistics = {"score": 50.0, "done": 0, "failed": 0, "trials": [], "importance": [], "state_of_program": None}
     run = {**about, **statistics, "go_on": None, "by": None, "models": [], "summary": {"spent": spent}}

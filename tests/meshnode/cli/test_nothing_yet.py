@@ -11,7 +11,9 @@ from click.testing import CliRunner
 from meshnode.cli.apps.gossip import query
 from meshnode.cli.common.output import print_waiting
 from meshnode.cli.connection import http_client
+from meshnode.cli.runs.control import resume
 from meshnode.cli.variables.commands import variables
+from meshnode.recovery import Reason
 
 
 def test_empty_results_suggest_the_next_step(monkeypatch):
@@ -43,3 +45,9 @@ def test_reading_examples_from_a_terminal_prompts():
     os.close(terminal)
     assert done.stdout == "[{'question': 'a', 'answer': 'A'}]\n"
     assert done.stderr == "type the examples, one JSON object per line; finish with Ctrl-D\n"
+
+
+def test_resuming_without_a_node_names_the_way_to_continue_an_exec(monkeypatch, tmp_path):
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
+    error = CliRunner().invoke(resume, ["abc123"], standalone_mode=False).exception
+    assert (error.reason, "--reuse abc123" in str(error)) == (Reason.NO_LOCAL_NODE, True)

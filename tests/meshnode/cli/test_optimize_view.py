@@ -5,6 +5,7 @@ import io
 import msgspec
 from rich.console import Console
 
+from meshnode.cli.optimize.costs import target_pairs
 from meshnode.cli.optimize.view import render
 from meshnode.optimization.instruction_diff import diff_instructions
 from meshnode.optimization.results import OptimizationProgress, TrialProgress
@@ -50,3 +51,11 @@ def test_the_reports_of_a_queued_run_and_of_an_earlier_release_have_one_line():
     assert lines_of({"done": 0, "score": 0.0}) == ["qa: starting"]
     old = {"done": 2, "budget": 9, "best": 1, "score": 70, "base_score": 50, "seconds": 1, "spent": {"usd": 0.5}}
     assert lines_of(old) == ["qa: 2/9 trials, best 70.00 (trial 1), base 50.00, 0.50 USD, 1 s"]
+
+
+def test_a_search_cut_short_does_not_claim_the_best_score():
+    """Its result may be the cheap candidate that was being tested."""
+    result = {"target": 85, "meets_target": False, "score": 90}
+    assert "the one with the best score" in target_pairs(result)["target"]
+    said = target_pairs(result | {"complete": False})["target"]
+    assert said == "85: not confirmed by the held-out examples before the budget ran out"
