@@ -597,7 +597,10 @@ class Optimizer:
         return is_met
 
     async def _race_again(self, rivals: Sequence[Trial], scored: dict[int, BatchedEvaluation]) -> Trial | None:
-        """Return the one with the best score; a race for a target drops trials for their cost. scored: by trial."""
+        """Return the one with the best score, because a race for a target drops trials for their cost.
+
+        Returns None if the budget does not cover the race. scored: by trial.
+        """
         if not (trials := {one.number: one for one in rivals}):
             return None
         for number in sorted(trials.keys() - scored.keys()):
@@ -607,6 +610,9 @@ class Optimizer:
         async with aclosing(self._race_runner(race, entrants, is_racing=True).steps()) as steps:
             async for _ in steps:
                 pass
+        if race.wanted():  # its leader may have seen no example
+            self._budget_error = self._reserve.error()
+            return None
         found = await self._run_in_full(race.leader, trials[race.leader].candidate, entrants[race.leader])
         if found.failed_indexes:
             found = with_failure_score(found, failure_score(real_scores([*self.done.values(), found])))

@@ -132,6 +132,16 @@ async def test_a_failed_test_tries_the_same_model_before_an_expensive_one(nodes,
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("budget_usd", [0.01, 0.014, 0.02, 0.03])
+async def test_a_budget_that_ends_after_a_failed_test_keeps_the_best_score(nodes, budget_usd):
+    test = [one | {"answer": "nobody"} for one in DATA[:8]]
+    options = SEARCH | {"models": ["small"], "target": 40, "test": test, "budget_usd": budget_usd}
+    found = await nodes["a"].optimize("route", DATA[8:], **options)
+    assert (found.meets_target, found.complete) == (False, False)
+    assert found.score == max(trial.score for trial in found.trials if not trial.dropped) > 0
+
+
+@pytest.mark.slow
 async def test_a_selection_with_a_budget_does_not_wait_for_a_mistyped_program(nodes):
     client = await nodes.start("client", role="client")
     with pytest.raises(meshnode.UnknownMethod, match="has the program 'rout'"):
