@@ -339,6 +339,8 @@ def _print(
         print_table(("model", "#USD", "#calls", "#failed", "#tokens in", "#tokens out"), rows)
         if run.kind == "job" and run.settings.get("detached"):
             print_status(f"the table counts stored responses only; `meshnode runs status {run.run_id}` has all spend")
+        elif sum(one["calls"] for one in models) < summary.get("spent", {}).get("calls", 0):
+            print_status("the table counts the calls of stored rows only; `spent` counts all calls")
     if trials:
         print_trials(trials)
     if len({score for _, score in curve}) > 1:  # a constant score is not worth plotting
