@@ -148,3 +148,13 @@ async def test_tools_are_listed_with_their_arguments(meshnode: CommandLine, node
     assert "lookup" in outcome.out
     assert "word: string" in outcome.out
     assert "Synonyms of a word." in outcome.out
+
+
+async def test_a_search_without_a_success_keeps_the_former_file(meshnode: CommandLine, data: Path) -> None:
+    write(data, seconds="not a number")
+    (out := meshnode.directory / "best.json").write_text("{}")
+    options = ("--metric", "exact", "--max-trials", "3", "--app", "own:app", "--out", "best.json")
+    outcome = await meshnode.run("optimize", "nearest", str(data), *options)
+    assert (outcome.code, out.read_text()) == (1, "{}")
+    assert "no example succeeded" in outcome.err
+    assert "best.json" not in outcome.out + outcome.err
