@@ -31,10 +31,14 @@ TIE_BREAK = 1e-9  # puts a failure below a score of 0
 
 
 class Entrant(NamedTuple):
-    """A candidate's results on the first examples. costs: in dollars; None where unknown."""
+    """A candidate's results on the first examples. costs: in dollars; None where unknown.
+
+    failures: how many of the scores stand for a failed example.
+    """
 
     scores: Sequence[float]
     costs: Sequence[float | None]
+    failures: int = 0
 
 
 class Step(NamedTuple):
@@ -153,7 +157,7 @@ class Race(Generic[K]):
         """Return a key's results, as far as the rule has requested them."""
         end = self._wanted[key]
         scores = [self._failure_score if math.isnan(score) else score for score in self._scores[key][:end]]
-        return Entrant(scores, self._costs[key][:end])
+        return Entrant(scores, self._costs[key][:end], sum(map(math.isnan, self._scores[key][:end])))
 
     @property
     def remaining(self) -> list[K]:

@@ -18,22 +18,38 @@ from meshnode.optimization.demos.trace import steps_of
 from meshnode.optimization.results import HeldOut
 
 
+class TriedSize(msgspec.Struct, frozen=True, kw_only=True):
+    """A number of demos that the search has scored.
+
+    score: 100 times the metric's mean on so many `examples`. That of the chosen size is optimistic.
+    prompt_tokens: of one call of the program, over all its requests. usd_per_1000: the model cost of 1,000 calls.
+    Both are None if unknown, as they are when a cache has served every run.
+    """
+
+    demos: int
+    score: float
+    examples: int
+    prompt_tokens: int | None = None
+    usd_per_1000: float | None = None
+
+
 class Selection(msgspec.Struct, frozen=True, kw_only=True):
-    """The selected demos, in the order in which they were scored.
+    """The selected demos, in the order in which they were scored. With `k="auto"`, there may be none.
 
     scores: for each demo, the mean score of the sequence, on the metric's scale. It is optimistic; see `held_out`.
     traces: for each demo the steps of the run it came from, none for a plain example
         (see `meshnode.optimization.demos.trace`). proposers: for each demo the nodes that proposed it.
     digest: hex; equal on all nodes for one round.
     decided: "mesh", or "local" if this node chose alone. `reason` then says why, and `proof` is None.
-    fault_tolerance: "byzantine-tolerant" with four or more validators, "crash-tolerant" with two or three, which
-        must all be honest. None for a local selection.
+    tolerated: the number of lying validators that the scores were checked against. None for a local selection.
+    fault_tolerance: "byzantine-tolerant" if that is at least one, or else "crash-tolerant": all must be honest.
 
     The proof does not cover these. warning: what has weakened the result, such as a short deadline.
     held_out: the scores with and without the demos on examples that the search never saw; None if there were too few.
     run: the id of the stored run. spent: on models; None without a request, or if a session or job paid.
     dspy_state: a DSPy program's state with these demos, for its `load_state`. hosts: the proposers' names, by node id.
     base: the state to which the demos were added. inputs: the fields that the program takes.
+    sizes: each number of demos that was tried, the largest first.
     """
 
     demos: list[dict[str, Any]]
@@ -54,11 +70,15 @@ class Selection(msgspec.Struct, frozen=True, kw_only=True):
     hosts: dict[str, str] = {}
     base: dict[str, Any] = {}
     inputs: list[str] = []
+    tolerated: int | None = None
+    sizes: list[TriedSize] = []
 
     @property
     def score(self) -> float:
         """100 times the mean score on the scoring set, as in the results of other runs."""
-        return 100 * self.scores[0] if self.scores else 0.0
+        if self.scores:
+            return 100 * self.scores[0]
+        return next((one.score for one in self.sizes if not one.demos), 0.0)
 
 
 def of_proof(proof: Proof) -> Selection:
