@@ -71,6 +71,7 @@ _WITH_CHILDREN = formats.SINCE[runs.CreateChildRun]
 _WITH_KEYS = formats.SINCE[api_keys.AddKey]
 _WITH_PROMOTIONS = formats.SINCE[promotions.Promote]
 _WITH_RANKINGS = formats.SINCE[rounds.OpenRankedRound]
+_WITH_BOUNDED_ROUNDS = formats.SINCE[rounds.OpenBoundedRound]
 _WITH_JSON = formats.SINCE[Json]
 Result: TypeAlias = (
     variables.Written
@@ -153,6 +154,7 @@ _sessions_decoder = msgspec.msgpack.Decoder(list[sessions.Session])
 _variables_decoder = msgspec.msgpack.Decoder(list[variables.Stored])
 _round_decoder = msgspec.msgpack.Decoder(rounds.RoundState)
 _ranked_round_decoder = msgspec.msgpack.Decoder(rounds.RankedRoundState)
+_bounded_round_decoder = msgspec.msgpack.Decoder(rounds.BoundedRoundState)
 _LENGTH = struct.Struct("<I")
 
 
@@ -323,8 +325,9 @@ class Machine:
         is omitted.
         """
         written = self.format if reads is None else min(self.format, reads)
-        unranked = [one for one in self.rounds if not isinstance(one, rounds.RankedRoundState)]
-        ranked = [one for one in self.rounds if isinstance(one, rounds.RankedRoundState)]
+        unranked = [one for one in self.rounds if type(one) is rounds.RoundState]
+        ranked = [one for one in self.rounds if type(one) is rounds.RankedRoundState]
+        bounded = [one for one in self.rounds if type(one) is rounds.BoundedRoundState]
         known = [
             one for one in self.variables.dump() if written >= _WITH_JSON or type(one.declaration.initial) is not Json
         ]
@@ -357,7 +360,8 @@ class Machine:
             return chunks
         later = (len(ranked), *ranked, *([dict(self.runs.payers)] if written >= _WITH_CHILDREN else ()))
         accounts = [_part(self.run_accounts.dump())] if written >= formats.RUN_ACCOUNTS else []
-        return itertools.chain(chunks, (_part(_encoder.encode(one)) for one in later), accounts)
+        last = (len(bounded), *bounded) if written >= _WITH_BOUNDED_ROUNDS else ()
+        return itertools.chain(chunks, _encoded_parts(later), accounts, _encoded_parts(last))
 
     def restore(self, chunks: Iterable[bytes]) -> None:
         """Replace the state with a snapshot, split into chunks at any boundaries. Raises SnapshotRefused."""
@@ -395,6 +399,9 @@ class Machine:
                 restored_runs.payers = msgspec.msgpack.decode(next(parts, b""), type=dict[str, tuple[str, ...]])
             accounts = next(parts, b"") if header.format_version >= formats.RUN_ACCOUNTS else None
             RunAccounts(restored_ledger, restored_runs).restore(accounts)
+            if header.format_version >= _WITH_BOUNDED_ROUNDS:
+                bounded = msgspec.msgpack.decode(next(parts, b""), type=int)
+                restored_rounds += [_bounded_round_decoder.decode(next(parts, b"")) for _ in range(bounded)]
         except UNDECODABLE as error:
             raise SnapshotRefused(f"cannot decode the snapshot ({error})") from None
         if not all(0 < len(each.history) <= each.declaration.history for each in restored_variables):
@@ -593,8 +600,7 @@ class Machine:
             yield _part(_encoder.encode(living[at : at + _PART_SESSIONS]))
         for at in range(0, len(known), _PART_VARIABLES):
             yield _part(_encoder.encode(known[at : at + _PART_VARIABLES]))
-        for one in held:
-            yield _part(_encoder.encode(one))
+        yield from _encoded_parts(held)
         yield from map(_part, later)
 
 
@@ -614,6 +620,10 @@ def _unpacked(data: bytes) -> list[bytes] | None:
 def unpacked_answers(data: bytes) -> list[bytes]:
     """Expand an encoded WrittenAll into individually encoded results."""
     return list(map(_encoder.encode, decode_results(data)))
+
+
+def _encoded_parts(values: Iterable[object]) -> Iterator[bytes]:
+    return (_part(_encoder.encode(one)) for one in values)
 
 
 def _part(payload: bytes) -> bytes:

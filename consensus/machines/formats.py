@@ -55,6 +55,7 @@ SINCE: dict[type, int] = {
     Json: 6,  # as the initial value of a Register
     runs.ChargeRun: 7,
     runs.EndRetry: 7,
+    rounds.OpenBoundedRound: 8,
 }
 
 #: The format from which a fenced write is rejected if its session has ended.

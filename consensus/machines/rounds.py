@@ -23,7 +23,16 @@ from consensus.bft.certificate import Verify, proves
 from consensus.bft.messages import Certificate, digest_of
 from consensus.bft.quorum import Round
 from consensus.machines.values import MAX_NAME_LENGTH, Refusal, RefusedByRule, check_text, refuse
-from consensus.selection.agreement import PROOF_FORMAT, VECTOR_FORMAT, Proof, Rules, agreement_error, candidate_error
+from consensus.selection.agreement import (
+    BOUNDED_FORMAT,
+    PROOF_FORMAT,
+    VECTOR_FORMAT,
+    BoundedRules,
+    Proof,
+    Rules,
+    agreement_error,
+    candidate_error,
+)
 from consensus.selection.candidates import (
     MAX_CANDIDATES_PER_NODE,
     MAX_DEMO_BYTES,
@@ -59,6 +68,12 @@ class OpenRound(msgspec.Struct, array_like=True, frozen=True, tag="round.open"):
 
 class OpenRankedRound(OpenRound, array_like=True, frozen=True, tag="round.open_ranked"):
     """Open a round whose validators rank sequences, instead of scoring single candidates."""
+
+
+class OpenBoundedRound(OpenRankedRound, array_like=True, frozen=True, tag="round.open_bounded"):
+    """Open a ranked round whose scores are checked against a bounded number of liars."""
+
+    rules: BoundedRules
 
 
 class Submit(msgspec.Struct, array_like=True, frozen=True, tag="round.submit"):
@@ -120,7 +135,8 @@ class Settle(msgspec.Struct, array_like=True, frozen=True, tag="round.settle"):
     certificate: Certificate
 
 
-Command: TypeAlias = OpenRound | OpenRankedRound | Submit | SubmitLarge | Commit | Show | ShowRanking | Proceed | Settle
+_Open: TypeAlias = OpenRound | OpenRankedRound | OpenBoundedRound
+Command: TypeAlias = _Open | Submit | SubmitLarge | Commit | Show | ShowRanking | Proceed | Settle
 
 
 class RoundAt(msgspec.Struct, array_like=True, frozen=True, tag="round"):
@@ -211,6 +227,21 @@ class RankedRoundState(RoundState, array_like=True, frozen=True):
     reveals: tuple[Ranking, ...] = ()
 
 
+class BoundedRoundState(RankedRoundState, array_like=True, frozen=True):
+    """The state of a round that `OpenBoundedRound` has opened."""
+
+    format: ClassVar[int] = BOUNDED_FORMAT
+
+    rules: BoundedRules
+
+
+_STATES: dict[type[OpenRound], type[RoundState]] = {
+    OpenRound: RoundState,
+    OpenRankedRound: RankedRoundState,
+    OpenBoundedRound: BoundedRoundState,
+}
+
+
 def candidates_each(validators: int) -> int:
     """Return the candidate limit per validator for a round of this size."""
     return max(1, min(MAX_CANDIDATES_PER_NODE, MAX_CANDIDATES // validators))
@@ -294,8 +325,7 @@ class Rounds:
         known = self._by_id.get(command.id)
         if known is None:
             ordered = dict(sorted(command.validators.items()))
-            kind = RankedRoundState if isinstance(command, OpenRankedRound) else RoundState
-            return kind(command.id, command.mesh_id, ordered, command.rules, index)
+            return _STATES[type(command)](command.id, command.mesh_id, ordered, command.rules, index)
         if (known.mesh_id, known.validators, known.rules) != (command.mesh_id, command.validators, command.rules):
             raise refuse(
                 command.id, "conflict", "a round with this id already exists with different validators or rules"

@@ -11,5 +11,6 @@ The same inputs in any order give the same demos on every machine. Up to f of n 
 candidates are selected only if honest validators score them well.
 
 Proofs of format 3 hold rankings of sequences. Format 2, which a mesh with an earlier release still uses, holds a score
-for each candidate, from which `choice.select` assembles a set.
+for each candidate, from which `choice.select` assembles a set. Format 4 is format 3 with a signed bound, below f, on
+the liars that the scores were checked against.
 """

@@ -28,6 +28,7 @@ from consensus.selection.ranking import Ranking, chosen_in, winner
 from consensus.selection.scores import Reveal
 
 VECTOR_FORMAT, PROOF_FORMAT = 2, 3  # with a score for each candidate, and with rankings of sequences
+BOUNDED_FORMAT = 4  # with rankings whose scores were checked against fewer liars than the vote tolerates
 
 
 class Rules(msgspec.Struct, array_like=True, frozen=True):
@@ -43,6 +44,24 @@ class Rules(msgspec.Struct, array_like=True, frozen=True):
             return f"k must be between 1 and {MAX_CHOSEN}"
         return "the purpose has more than 128 characters" if len(self.purpose) > 128 else self.weights.error()
 
+    def tolerated(self, the_round: Round) -> int:
+        """Return the number of lying validators that each score is checked against."""
+        return the_round.f
+
+
+class BoundedRules(Rules, array_like=True, frozen=True):
+    """Rules that check scores against at most `liars` validators, which takes fewer runs. The vote is unchanged."""
+
+    liars: int = 0
+
+    def error(self) -> str | None:
+        """Return a one-line reason why the rules are invalid, or None."""
+        return "the number of liars must not be negative" if self.liars < 0 else super().error()
+
+    def tolerated(self, the_round: Round) -> int:
+        """Return the number of lying validators that each score is checked against."""
+        return min(self.liars, the_round.f)
+
 
 class Agreement(msgspec.Struct, array_like=True, frozen=True):
     """The value voted on. `reveals` holds at least n - f vectors, unique and sorted by node id."""
@@ -57,6 +76,12 @@ class RankedAgreement(Agreement, array_like=True, frozen=True, tag=PROOF_FORMAT)
     """The value of a round that ranks sequences. Its tag binds the proof's format to the certificate."""
 
     reveals: tuple[Ranking, ...]
+
+
+class BoundedAgreement(RankedAgreement, array_like=True, frozen=True, tag=BOUNDED_FORMAT):
+    """The value of a round with `BoundedRules`."""
+
+    rules: BoundedRules
 
 
 class Proof(msgspec.Struct, frozen=True):
@@ -77,6 +102,7 @@ class Proof(msgspec.Struct, frozen=True):
 _decoders: dict[int, msgspec.msgpack.Decoder[Agreement]] = {
     VECTOR_FORMAT: msgspec.msgpack.Decoder(Agreement),
     PROOF_FORMAT: msgspec.msgpack.Decoder(RankedAgreement),
+    BOUNDED_FORMAT: msgspec.msgpack.Decoder(BoundedAgreement),
 }
 
 
@@ -109,6 +135,8 @@ def conclude(merged: Sequence[Merged], reveals: Iterable[Reveal], the_round: Rou
     ordered = tuple(sorted(reveals, key=lambda reveal: reveal.node_id))
     chosen = result_of(merged, ordered, the_round, rules)
     kind: type[Agreement] = RankedAgreement if any(isinstance(one, Ranking) for one in ordered) else Agreement
+    if isinstance(rules, BoundedRules):
+        kind = BoundedAgreement
     return msgspec.msgpack.encode(kind(rules, set_digest(merged), ordered, result_digest(chosen)))
 
 
@@ -163,7 +191,7 @@ def check_proof(proof: Proof, verify: Verify) -> tuple[Chosen, ...]:
     least f + 1 are honest.
     """
     if proof.format not in _decoders:
-        raise ValueError(f"the proof has format {proof.format}, but only formats 2 and 3 are supported")
+        raise ValueError(f"the proof has format {proof.format}, but only formats 2 to 4 are supported")
     if not proof.validators:
         raise ValueError("a round needs at least one validator")
     the_round = Round(proof.mesh_id, proof.round_id, proof.validators)
