@@ -128,7 +128,7 @@ class BatchedEvaluation:
 
     async def _add(self, rows: Sequence[Row]) -> None:
         if any(row.uses for row in rows):
-            self.costs |= await asyncio.to_thread(_costs_of, rows)  # may load the prices
+            self.costs |= await asyncio.to_thread(costs_of, {row.index: row for row in rows})
         self.rows |= {row.index: row for row in rows}
 
     def _changed(self) -> None:
@@ -136,8 +136,9 @@ class BatchedEvaluation:
             callback()
 
 
-def _costs_of(rows: Sequence[Row]) -> dict[int, float]:
-    costs = {row.index: [cost_of(use) for use in row.uses if use.answered] for row in rows if row.uses}
+def costs_of(rows: Mapping[int, Row]) -> dict[int, float]:
+    """Return the model cost of each row in dollars, where it is known. Blocks, since it may load the prices."""
+    costs = {index: [cost_of(use) for use in row.uses if use.answered] for index, row in rows.items() if row.uses}
     return {index: sum(filter(None, each)) for index, each in costs.items() if None not in each}
 
 

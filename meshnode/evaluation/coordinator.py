@@ -378,6 +378,19 @@ class Evaluation:
         del index
         return self._settings.state
 
+    def is_drained(self) -> bool:
+        """Return whether no new example will come until a failed one is settled."""
+        return self._read_all or self._room_in_window() <= 0
+
+    @property
+    def free_slots(self) -> int:
+        """The number of further examples that would start immediately."""
+        plan = self._plan
+        if plan.waiting or self._ending is not None or self._outages.detector.is_paused:
+            return 0
+        slots = min(plan.slots, plan.max_in_flight or plan.slots)
+        return max(0, (slots or 1) - plan.in_flight)  # without a node, one must wait for the plan to notice
+
     async def _wait_for_room(self) -> int:
         """Return how many examples may be admitted, once there is room for any."""
         if self._admitted:
@@ -413,7 +426,7 @@ class Evaluation:
                 self._report()
 
     def _handle_failures(self) -> None:
-        for row in self._outages.step(is_drained=self._read_all or self._room_in_window() <= 0):
+        for row in self._outages.step(is_drained=self.is_drained()):
             self._store(row, self._written)
         self._room.set()  # during an outage, queued examples leave the plan
         if (error := self._outages.hopeless) is not None and not self._done.done():

@@ -151,13 +151,18 @@ class OutageDetector:
         return None
 
     @property
+    def is_paused(self) -> bool:
+        """Whether new examples wait for an investigation or an outage to end."""
+        return self._procedure is not None
+
+    @property
     def holds_failures(self) -> bool:
         """Whether any failure is not final yet."""
         return bool(self._held)
 
     def add(self, index: int) -> bool:
         """Admit a new example. Return True if it may start now; otherwise a later `Start` names it."""
-        if self._procedure is not None:
+        if self.is_paused:
             self._backlog.append(index)
             return False
         self._running[index] = self._events
