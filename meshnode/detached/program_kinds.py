@@ -39,7 +39,7 @@ from meshnode.optimization import request as optimization
 from meshnode.optimization.base_state import default_base
 from meshnode.optimization.demos import RoundProgress, Selection
 from meshnode.optimization.demos import request as selection
-from meshnode.optimization.demos.coordinator import outdated
+from meshnode.optimization.demos.coordinator import BOUNDED_FORMAT, outdated
 from meshnode.optimization.demos.progress import plain
 from meshnode.optimization.demos.selection_run import summary_of
 from meshnode.optimization.options import DetachedOptimizeOptions
@@ -161,6 +161,13 @@ async def _prepare_selection(engine: Engine, submission: Submission) -> Prepared
     if "threshold" in submission.given:  # None is not its default
         options["threshold"] = submission.given["threshold"]
     request = selection.selection_request(program, options)
+    if request.tolerate is None:
+        options.pop("tolerate", None)  # earlier releases reject it
+    newer = "a tolerance" if "tolerate" in options else "" if isinstance(request.k, int) else 'k="auto"'
+    if newer and (older := outdated(mesh.members(), BOUNDED_FORMAT)):
+        raise InvalidInput(
+            f"{older[0].name} could not take over a detached selection with {newer}; upgrade it, or run attached"
+        )
     stored = _encode(options | {"state": request.state, "weights": to_builtins(request.weights)})
     await _check_program(submission, request.metric, request.state or b'{"demos":[]}', request.tags)
     examples = await _as_stored(submission.examples)

@@ -10,15 +10,17 @@ import click
 
 from meshnode.cli.common.dataset_options import columns_option, data_argument, precheck_files
 from meshnode.cli.common.file_options import FILE
+from meshnode.cli.common.integer_or_word import IntegerOrWord
 from meshnode.cli.common.options import budget_option, json_option
 from meshnode.cli.common.output import print_json, print_line, print_status, reserve_stdout
 from meshnode.cli.connection.flags import app_option, check_app_flags, mesh_options
 from meshnode.cli.connection.http_client import get, post, post_for_lines
 from meshnode.cli.connection.mesh_connection import MeshConnection
 from meshnode.cli.optimize.selection_file import read_selection
-from meshnode.cli.optimize.selection_report import print_selection, report_selection, round_view
+from meshnode.cli.optimize.selection_report import describe_tolerance, print_selection, report_selection, round_view
 from meshnode.cli.runs.detached import check_detach, detach_options, submit_detached
 from meshnode.cli.runs.resume_hint import with_resume_hint
+from meshnode.core.text.counts import counted
 from meshnode.errors import MeshError, UnknownMethod
 
 if TYPE_CHECKING:
@@ -36,7 +38,20 @@ def demos() -> None:
 @click.argument("program")
 @data_argument
 @columns_option
-@click.option("-k", "k", type=click.IntRange(1), default=8, help="How many demos to choose [8].")
+@click.option(
+    "-k",
+    "k",
+    metavar="N|auto",
+    type=IntegerOrWord(1, "auto"),
+    default=8,
+    help="How many demos to choose; auto tries up to 64, in far fewer runs [8].",
+)
+@click.option(
+    "--tolerate",
+    metavar="F|max",
+    type=IntegerOrWord(0, "max"),
+    help="Check scores against this many lying nodes. Each costs the scoring once more [1 from four nodes up].",
+)
 @click.option(
     "--metric", "metrics", multiple=True, help="The metric [exact]. It compares `answer`, or FIELD with exact@FIELD."
 )
@@ -76,7 +91,7 @@ def select(
     from meshnode.cli.common.output_files import check_outputs
     from meshnode.cli.evaluate.clients import program_client
     from meshnode.evaluation.table_export import plain
-    from meshnode.optimization.demos.request import sampled
+    from meshnode.optimization.demos.request import sampled, uncovered_labels
 
     metric, *others = metrics or ("exact",)
     if others:
@@ -96,12 +111,10 @@ def select(
         print_status(
             f"the data is large, so the selection uses a random {len(train):,} of its {len(examples):,} examples"
         )
+    if notice := uncovered_labels(train, options["k"], "-k auto"):
+        print_status(f"warning: {notice}")
     if estimate := _estimate(program, len(train), options, node):
-        runs, most = estimate["runs"], estimate["runs_if_scores_vary"]
-        print_status(
-            f"estimate: up to {runs:,} program runs on {estimate['nodes']} of the mesh's nodes"
-            + (f", or {most:,} if repeating a run can change its score" if most > runs else "")
-        )
+        _print_estimate(estimate, options.get("tolerate"))
     if dry_run:
         if not estimate:
             raise UnknownMethod(f"no node can run {program!r}; see `meshnode programs`")
@@ -122,7 +135,8 @@ def select(
     else:
         found = _select_attached({"program": program, "train": train, "metric": metric, **options}, node)
     report_selection(found, out, as_json=as_json)
-    if not any(found["scores"]) and given.warning is None:
+    scores = [*found["scores"], *(one["score"] for one in found.get("sizes", ()))]
+    if not any(scores) and given.warning is None:
         print_status(
             f"no run with demos scored above 0; does {program!r} receive its state, which holds the "
             "demos, through load_state(state) or an argument `state`? If so, check its output: "
@@ -136,9 +150,12 @@ def select(
 def show(file: Path, as_json: bool) -> None:
     """Show the contents of a proof.
 
-    Lists the demos, scores, proposers and validators; --json adds the source runs. An invalid proof is rejected.
+    Lists the scores, all demos, their proposers and the validators; --json adds the source runs. An invalid proof is rejected.
     """
-    print_selection(_plain(read_selection(file)), as_json=as_json)
+    chosen = read_selection(file)
+    print_selection(_plain(chosen), as_json=as_json)
+    if (chosen.held_out or chosen.sizes) and not as_json:
+        print_status("the proof covers neither the held-out score nor the sizes tried")
 
 
 @demos.command()
@@ -154,7 +171,7 @@ def verify(file: Path) -> None:
     runs = sum(bool(trace) for trace in chosen.traces)
     print_line(
         f"holds: {len(chosen.demos)} demos, digest {chosen.digest}, {runs} with a recorded trace, "
-        f"{signers} of {len(chosen.proof.validators)} validators signed, {chosen.fault_tolerance}"
+        f"{signers} of {len(chosen.proof.validators)} validators signed, {describe_tolerance(_plain(chosen))}"
     )
 
 
@@ -184,16 +201,42 @@ def _wait(status: dict[str, Any], node: MeshConnection, as_json: bool) -> dict[s
 
 
 def _estimate(program: str, examples: int, options: dict[str, Any], node: MeshConnection) -> dict[str, int]:
-    """Return the runs and nodes of a selection; empty if no node has the program."""
-    from meshnode.optimization.demos.estimate import TEST_SHARE, estimated_runs
+    """Return the runs, nodes and tolerated liars of a selection; empty if no node has the program."""
+    from meshnode.optimization.demos.coordinator import BOUNDED_FORMAT
+    from meshnode.optimization.demos.estimate import TEST_SHARE, estimated_runs, liars_for
 
-    hosts = get(node, "/members?releases") if node.app is not None else ()
+    members = [one for one in get(node, "/members?releases") if one["role"] == "node" and one["state"] != "left"]
+    hosts = members if node.app is not None else ()
     nodes = sum(bool(one.get("accepts_apps")) and one["state"] == "alive" for one in hosts)
     nodes = nodes or sum(len(one["nodes"]) for one in get(node, "/programs") if one["name"] == program)
     if not nodes or not examples:
         return {}
+    is_upgraded = all(one.get("format", 0) >= BOUNDED_FORMAT for one in members)
+    tolerate: Any = options.get("tolerate") if is_upgraded else "max"
     runs = partial(estimated_runs, examples, nodes, options["k"], test_share=options.get("test_share", TEST_SHARE))
-    return {"runs": runs(), "runs_if_scores_vary": runs(scores_vary=True), "nodes": nodes}
+    return {
+        "runs": runs(tolerate=tolerate),
+        "runs_if_scores_vary": runs(tolerate=tolerate, scores_vary=True),
+        "runs_without_checks": runs(tolerate=0 if is_upgraded else "max"),
+        "nodes": nodes,
+        "tolerated": liars_for(nodes, tolerate),
+    }
+
+
+def _print_estimate(estimate: dict[str, int], asked: int | str | None) -> None:
+    runs = estimate["runs"]
+    most = estimate["runs_if_scores_vary"]
+    liars = estimate["tolerated"]
+    print_status(
+        f"estimate: up to {runs:,} program runs on {estimate['nodes']} of the mesh's nodes"
+        + (f", or {most:,} if repeating a run can change its score" if most > runs else "")
+    )
+    if liars:
+        least = estimate["runs_without_checks"]
+        remedy = f"with --tolerate 0, up to {least:,} runs" if least < runs else "upgrade all nodes for --tolerate"
+        print_status(f"to tolerate {counted(liars, 'lying node')}, {liars + 1} nodes make each scoring run; {remedy}")
+    if isinstance(asked, int) and liars < asked:
+        print_status(f"warning: --tolerate {asked} needs {3 * asked + 1} nodes, so the selection tolerates {liars}")
 
 
 def _plain(chosen: Selection) -> dict[str, Any]:

@@ -32,7 +32,7 @@ from meshnode.integrations.dspy_provider import named_run
 from meshnode.mesh import Mesh
 from meshnode.optimization.demos import RoundProgress, Selection
 from meshnode.optimization.demos.estimate import MAX_TEST, source_count
-from meshnode.optimization.demos.round_spec import RUNS
+from meshnode.optimization.demos.round_spec import DEFAULT_K, RUNS, DemoCount
 from meshnode.optimization.demos.select import Demos
 from meshnode.programs.app import App
 from meshnode.programs.tasks.run_context import run_context
@@ -44,7 +44,7 @@ class DemoConsensus(Teleprompter):
     """Compiles a remote program with demos selected by the mesh. `selection` is the latest result.
 
     metric: an `@app.metric` or its name, or the name of a built-in metric.
-    k: the maximum number of demos.
+    k: the maximum number of demos, or "auto" to choose it.
     metric_threshold, max_labeled_demos: as in `dspy.BootstrapFewShot`.
     weights: see `consensus.selection.choice`; None uses the shared variables.
     deadline_s: the time limit for `compile`, including the local fallback; None allows all runs.
@@ -61,7 +61,7 @@ class DemoConsensus(Teleprompter):
         run: Callable[[Coroutine[Any, Any, Any]], Any],
         *,
         metric: str | Callable[..., Any],
-        k: int = 8,
+        k: DemoCount = DEFAULT_K,
         metric_threshold: float | None = None,
         max_labeled_demos: int = 16,
         weights: Weights | None = None,
@@ -93,7 +93,7 @@ class DemoConsensus(Teleprompter):
         compiled = student.reset_copy()
         classes = classes_of(compiled)
         chosen = self._chosen(name, compiled, [_fields(example) for example in trainset], classes)
-        if chosen.decided == "mesh" or chosen.demos:
+        if chosen.decided == "mesh" or chosen.demos or chosen.sizes:
             show(compiled, chosen.demos, classes)
         compiled.demo_selection = self.selection = chosen
         mark_compiled(compiled)
@@ -133,6 +133,9 @@ class DemoConsensus(Teleprompter):
 
     def _select_locally(self, program: Any, examples: list[dict[str, Any]], reason: str) -> Selection:
         """Fall back to running DSPy's BootstrapFewShot here, and score its demos on other examples."""
+        k = self._k if isinstance(self._k, int) else DEFAULT_K
+        if k != self._k:
+            reason += f"; without the mesh, the number of demos is not chosen, but is at most {k}"
         log.warning(f"the mesh did not agree on these demos; this process selected them, because {reason}")
         inputs = {name for one in named_predictors(program).values() for name in one.signature.input_fields}
         outputs = {name for one in named_predictors(program).values() for name in one.signature.output_fields}
@@ -140,11 +143,11 @@ class DemoConsensus(Teleprompter):
         optimizer: Any = dspy.BootstrapFewShot(
             metric=self._metric,
             metric_threshold=self._threshold,
-            max_bootstrapped_demos=self._k,
+            max_bootstrapped_demos=k,
             max_labeled_demos=self._labelled,
         )
         random.Random(self._options.get("seed", 0)).shuffle(train)
-        count = source_count(len(train), self._k)
+        count = source_count(len(train), k)
         made = optimizer.compile(local(program), trainset=train[:count])
         made_of = {
             name: [demo.toDict() for demo in predictor.demos if demo.get("augmented")]

@@ -12,6 +12,7 @@ from meshnode.integrations.dspy_provider import named_run
 from meshnode.optimization.demos.progress import RoundProgress
 from meshnode.optimization.demos.request import SelectOptions
 from meshnode.optimization.demos.result import Selection
+from meshnode.optimization.demos.round_spec import DemoCount
 from meshnode.optimization.demos.select import Demos
 from meshnode.programs.tasks.run_context import current_run, run_context
 
@@ -19,7 +20,7 @@ from meshnode.programs.tasks.run_context import current_run, run_context
 class SelectArguments(SelectOptions, total=False):
     """All keyword arguments of `Demos.select`."""
 
-    k: int
+    k: DemoCount
     metric: str
     weights: Weights | None
     deadline_s: float | None

@@ -4,15 +4,18 @@ from __future__ import annotations
 
 from consensus.machines.rounds import MAX_VALIDATORS
 from meshnode.evaluation.racing import FIRST_BATCH
-from meshnode.optimization.demos.round_spec import MAX_SCORED, RUNS
+from meshnode.optimization import ladder
+from meshnode.optimization.demos.round_spec import DEFAULT_K, MAX_SCORED, RUNS, DemoCount, Tolerance
 from meshnode.optimization.held_out import MIN_TEST
 
+DEFAULT_LIARS = 1
 TEST_SHARE = 0.25
 MAX_TEST = 256
 SOURCES_PER_DEMO, MIN_SOURCES, MAX_SOURCES = 4, 24, 96
 SETUP_RUNS = 2  # on each node: one checks that the program works there, and one detects DSPy
 BASE_RUNS = 400  # a search makes these (fewer on a tiny data set), and RUNS_PER_EXAMPLE for each example
 RUNS_PER_EXAMPLE = 4
+AHEAD_SHARE = 0.05  # of those: the most runs that idle slots make ahead of the search, and that it then never wants
 MIN_SAMPLE = 4 * MIN_TEST  # the fewest examples that have a held-out test
 BUDGET_SHARE = 0.85  # the rest covers an error in the price
 TEACHER_COST = 2  # in runs, at least; by default its prompt has twice the demos
@@ -30,11 +33,38 @@ def source_count(examples: int, k: int) -> int:
     return max(1, min(wanted, examples // 2), min(k + 1, examples * 3 // 4))
 
 
-def search_budget(examples: int, nodes: int, runs: int) -> int:
-    """Return the number of distinct scoring runs, so that a node makes `runs` even if f are gone and all disagree."""
+def max_liars(nodes: int) -> int:
+    """Return f, the number of lying validators that the vote of so many nodes tolerates."""
+    return (min(nodes, MAX_VALIDATORS) - 1) // 3
+
+
+def liars_for(nodes: int, tolerate: Tolerance) -> int:
+    """Return the number of liars that a round of so many nodes checks its scores against."""
+    if tolerate == "max":
+        return max_liars(nodes)
+    return min(max_liars(nodes), DEFAULT_LIARS if tolerate is None else tolerate)
+
+
+def run_limit(nodes: int, liars: int, runs: int) -> int:
+    """Return the most distinct scoring runs, so that a node makes about `runs` even if f are gone and all disagree."""
+    return max(1, runs * (nodes - max_liars(nodes)) // (2 * liars + 1))
+
+
+def search_budget(examples: int, limit: int) -> int:
+    """Return the number of distinct scoring runs for a fixed number of demos. limit: see `run_limit`."""
     useful = min(BASE_RUNS, examples**2 // 8) + RUNS_PER_EXAMPLE * min(examples, MAX_SCORED)
-    f = (nodes - 1) // 3
-    return max(1, min(useful, runs * (nodes - f) // (2 * f + 1)))
+    return max(1, min(useful, limit))
+
+
+def ahead_budget(examples: int, limit: int) -> int:
+    """Return how many distinct runs such a search may waste, besides its budget."""
+    budget = search_budget(examples, limit)
+    return min(int(AHEAD_SHARE * budget), limit - budget)
+
+
+def ladder_examples(examples: int, top: int, limit: int) -> int:
+    """Return on how many of these examples each size of a list of `top` demos is scored. limit: see `run_limit`."""
+    return max(1, min(examples, ladder.SCORED_EXAMPLES, limit // len(ladder.usual_sizes(top))))
 
 
 def teacher_cost(k: int, labeled: int) -> int:
@@ -49,11 +79,11 @@ def fewest_runs(nodes: int, k: int, share: float, teacher: int) -> int:
 
 
 def fit_to_budget(
-    affordable: float, examples: int, nodes: int, k: int, runs: int, share: float, teacher: int
+    affordable: float, examples: int, nodes: int, k: int, runs: int, share: float, teacher: int, tolerate: Tolerance
 ) -> tuple[int, int]:
     """Return the examples to use and the scoring runs of each node, for a budget of so many runs in all."""
     left = int(BUDGET_SHARE * affordable) - SETUP_RUNS * nodes
-    whole = estimated_runs(examples, nodes, k, runs, scores_vary=True, test_share=share)
+    whole = estimated_runs(examples, nodes, k, runs, scores_vary=True, test_share=share, tolerate=tolerate)
     if whole + (teacher - 1) * source_count(examples, k) <= left:
         return examples, runs
     used = min(examples, max(MIN_SAMPLE, left // (RUNS_PER_EXAMPLE + 1)))
@@ -61,11 +91,43 @@ def fit_to_budget(
     return used, min(runs, max(FIRST_BATCH, left // nodes))
 
 
+def ladder_cost(examples: int, nodes: int, liars: int, share: float, teacher: int, max_demos: int) -> float:
+    """Return the most that choosing the number of demos costs, in runs with `DEFAULT_K` demos.
+
+    teacher: the cost of a teacher's run; 0 if there is none. max_demos: how many of the examples fit in a prompt.
+    """
+
+    def cost(size: int) -> float:
+        return max(1, (1 + size) / (1 + DEFAULT_K))
+
+    tested = held_out_count(examples, share)
+    top = min(max_demos, ladder.top_size(examples - tested))
+    scored = min(ladder.SCORED_EXAMPLES, examples - tested - top)
+    scoring = (2 * liars + 1) * scored * sum(map(cost, ladder.usual_sizes(top)))
+    return SETUP_RUNS * nodes + teacher * top + scoring + tested * (cost(top) + cost(0))
+
+
 def estimated_runs(
-    examples: int, nodes: int, k: int, runs: int = RUNS, *, scores_vary: bool = False, test_share: float = TEST_SHARE
+    examples: int,
+    nodes: int,
+    k: DemoCount,
+    runs: int = RUNS,
+    *,
+    scores_vary: bool = False,
+    test_share: float = TEST_SHARE,
+    tolerate: Tolerance = None,
 ) -> int:
     """Return the most program runs on all nodes together, if none fails. scores_vary: between runs of one example."""
     nodes = min(nodes, MAX_VALIDATORS)
-    copies = (2 if scores_vary else 1) * ((nodes - 1) // 3) + 1
-    scoring = copies * search_budget(examples, nodes, runs)
-    return SETUP_RUNS * nodes + source_count(examples, k) + scoring + 2 * held_out_count(examples, test_share)
+    liars = liars_for(nodes, tolerate)
+    limit = run_limit(nodes, liars, runs)
+    tested = held_out_count(examples, test_share)
+    if isinstance(k, int):
+        sources = source_count(examples, k)
+        distinct = search_budget(examples, limit) + ahead_budget(examples, limit)
+    else:
+        sources = ladder.top_size(examples - tested)
+        scored = ladder_examples(examples - tested - sources, sources, limit)
+        distinct = scored * len(ladder.usual_sizes(sources))
+    copies = (2 if scores_vary else 1) * liars + 1
+    return SETUP_RUNS * nodes + sources + copies * distinct + 2 * tested

@@ -9,8 +9,8 @@ import msgspec
 from consensus.selection.choice import Weights
 from meshnode.mesh import ChannelName, Request
 from meshnode.optimization.demos.progress import RoundProgress
-from meshnode.optimization.demos.result import Selection
-from meshnode.optimization.demos.round_spec import RUNS, RoundSpec
+from meshnode.optimization.demos.result import Selection, TriedSize
+from meshnode.optimization.demos.round_spec import DEFAULT_K, RUNS, DemoCount, RoundSpec
 from meshnode.programs.tasks.result import TaskError
 
 
@@ -46,6 +46,7 @@ class ValidatorStatus(msgspec.Struct, frozen=True):
     """A validator's report to the coordinator.
 
     runs: its finished program runs. waiting: why they are slow. error: why it has left the round.
+    run_s: the time of one of its runs; 0 if unknown. sizes: those that its search has tried, once that has ended.
     """
 
     progress: RoundProgress | None = None
@@ -53,10 +54,12 @@ class ValidatorStatus(msgspec.Struct, frozen=True):
     waiting: str = ""
     is_cut_short: bool = False
     error: TaskError | None = None
+    run_s: float = 0.0
+    sizes: tuple[TriedSize, ...] = ()
 
 
 class KeepRound(Request[ValidatorStatus], array_like=True, frozen=True):
-    """The coordinator's heartbeat. absent: the validators that are not worth waiting for."""
+    """The coordinator's heartbeat. absent: the validators that are not worth waiting for. run_s: that of each."""
 
     command: ClassVar[str] = "mesh.demos.keep"
     channel: ClassVar[ChannelName] = "coordination"
@@ -64,6 +67,7 @@ class KeepRound(Request[ValidatorStatus], array_like=True, frozen=True):
 
     round_id: str
     absent: tuple[str, ...] = ()
+    run_s: dict[str, float] = msgspec.field(default_factory=dict)
 
 
 class EndRound(Request[bool], array_like=True, frozen=True):
@@ -105,7 +109,7 @@ class SelectDemos(Request[SelectionUpdate], array_like=True, frozen=True):
 
     program: str
     train: bytes
-    k: int = 8
+    k: DemoCount = DEFAULT_K
     metric: str = "exact"
     deadline_s: float = 60.0
     threshold: float | None = 0.5

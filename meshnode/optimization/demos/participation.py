@@ -13,16 +13,15 @@ import msgspec
 
 from meshnode.core.text.redaction import hide_in_text
 from meshnode.errors import BudgetUsedUp, Closed, InvalidInput, Overloaded
-from meshnode.evaluation.results import Row
 from meshnode.evaluation.scheduler.code_view import view_for
 from meshnode.mesh import Caller, Mesh
 from meshnode.models.limits.run_budget import note_budget
 from meshnode.optimization.demos.journal import RoundJournal, SignedMessageLog
 from meshnode.optimization.demos.messages import Begin, EndRound, KeepRound, ValidatorStatus
 from meshnode.optimization.demos.progress import RoundProgressBoard
+from meshnode.optimization.demos.round_evaluations import Memory
 from meshnode.optimization.demos.round_spec import MAX_DEADLINE_S, RoundSpec
-from meshnode.optimization.demos.sequence_search import Outcome
-from meshnode.optimization.demos.shared_scoring import ScoreRuns
+from meshnode.optimization.demos.shared_scoring import Reports, ScoreRuns, SharedScoring, TakeRuns
 from meshnode.optimization.demos.validator import Validator
 from meshnode.optimization.demos.vote_message import VoteMessage
 from meshnode.programs.tasks.result import TaskError
@@ -50,7 +49,7 @@ class Participation:
         self._validators: dict[str, Validator] = {}
         self._tasks: set[asyncio.Task[None]] = set()
         self._ended: dict[str, ValidatorStatus] = {}  # by round, the newest last
-        self._rows: dict[bytes, dict[bytes, Row]] = {}  # by selection, the newest last
+        self._memories: dict[bytes, Memory] = {}  # by selection, the newest last
 
     def serve(self) -> None:
         """Respond to coordinators and to other validators."""
@@ -58,6 +57,7 @@ class Participation:
         self._mesh.serve(KeepRound, self._on_keep)
         self._mesh.serve(EndRound, self._on_end)
         self._mesh.serve(ScoreRuns, self._on_score)
+        self._mesh.serve(TakeRuns, self._on_take)
         self._mesh.serve(VoteMessage, self._on_vote)
 
     def resume(self) -> None:
@@ -72,14 +72,14 @@ class Participation:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
-    def rows_of(self, spec: RoundSpec) -> dict[bytes, Row]:
-        """Return this node's rows for a selection, so that its next round does not pay for them again."""
+    def memory_of(self, spec: RoundSpec) -> Memory:
+        """Return this node's memory of a selection, so that its next round does not pay for any run again."""
         same = [spec.run or spec.round_id, spec.program, spec.metric, spec.state, spec.variables, spec.code]
         key = hashlib.sha256(msgspec.msgpack.encode([*same, self._mesh.me.app])).digest()
-        rows = self._rows[key] = self._rows.pop(key, {})
-        if len(self._rows) > REMEMBERED_SELECTIONS:
-            del self._rows[next(iter(self._rows))]
-        return rows
+        memory = self._memories[key] = self._memories.pop(key, Memory({}, {}))
+        if len(self._memories) > REMEMBERED_SELECTIONS:
+            del self._memories[next(iter(self._memories))]
+        return memory
 
     def _join(self, spec: RoundSpec, *, is_resumed: bool = False) -> None:
         note_budget(self._mesh, spec.account, spec.has_budget)
@@ -88,7 +88,7 @@ class Participation:
             self._journal.begin(spec)
         mesh = view_for(self._mesh, spec.code, [spec.program])
         validator = self._validators[spec.round_id] = self._make(mesh, spec, self._journal.signed_log(spec.round_id))
-        validator.bench.evaluations.rows = self.rows_of(spec)
+        validator.bench.evaluations.remember(self.memory_of(spec))
         if is_resumed and spec.coordinator:  # the selection may have ended meanwhile
             validator.is_wanted.clear()
         # Only the specification says who pays, even if the coordinator is this node.
@@ -120,7 +120,15 @@ class Participation:
             failure = TaskError(type(error).__name__, hide_in_text(str(error)), code=code, run_id=run_id)
         progress = next((one for one in self._board.rounds() if one.round_id == validator.task.round_id), None)
         evaluations = runner.evaluations
-        return ValidatorStatus(progress, len(evaluations.rows), evaluations.waiting, runner.is_cut_short, failure)
+        return ValidatorStatus(
+            progress=progress,
+            runs=len(evaluations.rows),
+            waiting=evaluations.waiting,
+            is_cut_short=runner.is_cut_short,
+            error=failure,
+            run_s=evaluations.run_s,
+            sizes=tuple(runner.sizes),
+        )
 
     def _on_begin(self, message: Begin, _caller: Caller) -> bool:
         spec = message.task
@@ -139,7 +147,7 @@ class Participation:
         if (validator := self._validators.get(message.round_id)) is None:
             return self._ended.get(message.round_id, _NOT_IN_ROUND)
         if caller.peer == validator.task.coordinator:
-            validator.keep(message.absent)
+            validator.keep(message.absent, message.run_s)
         return self._status_of(validator)
 
     def _on_end(self, message: EndRound, caller: Caller) -> bool:
@@ -148,10 +156,18 @@ class Participation:
             validator.leave(Closed("the node that requested the selection has ended the round"))
         return validator is not None
 
-    async def _on_score(self, message: ScoreRuns, _caller: Caller) -> dict[int, Outcome]:
-        if (validator := self._validators.get(message.round_id)) is None:
+    async def _on_score(self, message: ScoreRuns, _caller: Caller) -> Reports:
+        scoring = await self._scoring_in(message.round_id)
+        return {} if scoring is None else await scoring.on_score(message)
+
+    async def _on_take(self, message: TakeRuns, caller: Caller) -> list[int]:
+        scoring = await self._scoring_in(message.round_id)
+        return [] if scoring is None else scoring.on_take(message, caller.peer)
+
+    async def _scoring_in(self, round_id: str) -> SharedScoring | None:
+        if (validator := self._validators.get(round_id)) is None:
             raise Closed("this node is not in the round")
-        return await validator.outcomes(message.runs)
+        return await validator.scoring()
 
     def _on_vote(self, message: VoteMessage, caller: Caller) -> None:
         if (validator := self._validators.get(message.round_id)) is not None:

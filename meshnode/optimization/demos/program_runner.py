@@ -8,16 +8,17 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+from itertools import cycle
 from typing import Any, NamedTuple, TypeAlias
 
 import msgspec
 
 from consensus.selection.candidates import MAX_DEMO_BYTES, MAX_LARGE_DEMO_BYTES, Merged, demo_error, fields_of
-from consensus.selection.choice import Chooser
+from consensus.selection.choice import Weights
 from consensus.selection.ranking import MAX_SCORE, Ranked
 from meshnode.core.text.redaction import hide_in_text
-from meshnode.errors import AppError, Closed, InvalidInput, MeshError, MeshTimeout, RemoteError
+from meshnode.errors import AppError, InvalidInput, MeshTimeout, RemoteError
 from meshnode.evaluation.failures import is_infrastructure_failure
 from meshnode.evaluation.options import NO_METRIC
 from meshnode.evaluation.outage_handler import GoodExamples
@@ -26,23 +27,32 @@ from meshnode.evaluation.results import Row
 from meshnode.evaluation.scheduler.node_tracker import Distributed
 from meshnode.mesh import Mesh
 from meshnode.optimization.demo_kinds import MAX_SET_BYTES, fitting
-from meshnode.optimization.demos.estimate import search_budget
+from meshnode.optimization.demos.estimate import max_liars, run_limit, search_budget
 from meshnode.optimization.demos.provenance import demo_json, encode_demo
-from meshnode.optimization.demos.round_data import RoundData
+from meshnode.optimization.demos.result import TriedSize
+from meshnode.optimization.demos.round_data import RoundData, needs_teacher
 from meshnode.optimization.demos.round_evaluations import Call, RoundEvaluations
 from meshnode.optimization.demos.round_spec import BOOTSTRAP, BOOTSTRAPPED, SCORED, THRESHOLD, TRACED, RoundSpec
-from meshnode.optimization.demos.sequence_search import Outcome, Run, SequenceSearch
+from meshnode.optimization.demos.run_queue import RunQueue
+from meshnode.optimization.demos.scoring_runs import Outcome, Positions, Run, scores_by_sequence
+from meshnode.optimization.demos.sequence_search import SequenceSearch
+from meshnode.optimization.demos.size_search import SizeSearch
 from meshnode.optimization.demos.trace import LABELED, trace_of
+from meshnode.optimization.demos.tried_sizes import tried_size
 from meshnode.optimization.dspy_state import AUGMENTED, BARE, CODED
 from meshnode.optimization.no_signal import no_signal_error
 from meshnode.optimization.score_scale import demo_threshold
 from meshnode.programs.tasks.result import TaskError
 
 CHECKED_EXAMPLES = 12  # if the program fails on all of them, this node abstains
+CHECKED_SIZES = (4, 0, 16, 1)  # if the size is to be chosen: many demos may overflow, and few may not teach the format
 REPORT_S = 0.25
 
-#: (candidates, runs, record): calls `record(run, outcome)` for each run.
-Scorer: TypeAlias = Callable[[Sequence[Merged], Sequence[Run], Callable[[Run, Outcome], None]], Awaitable[None]]
+Search: TypeAlias = SequenceSearch | SizeSearch
+#: (candidates, runs, record, ahead): calls `record(run, outcome)` for each run. `ahead()` guesses the next runs.
+Scorer: TypeAlias = Callable[
+    [Sequence[Merged], Sequence[Run], Callable[[Run, Outcome], None], Callable[[], list[Run]]], Awaitable[None]
+]
 
 
 class _Attempt(NamedTuple):
@@ -52,43 +62,38 @@ class _Attempt(NamedTuple):
 
 
 class CandidateRunner:
-    """Runs the program for one round. Call `prepare` first. Methods raise as `evaluate` does.
+    """Runs the program for one round. Call `prepare` and `check` first. Methods raise as `evaluate` does.
 
     advanced: called with the finished fraction of the search. is_cut_short: the search ran out of time.
-    batch_s: the longest that a batch of scoring runs has taken. has_outage: `prepare` failed because of a server.
+    has_outage: `check` failed because of a server. sizes: those that the finished search has tried.
     """
 
     data: RoundData
 
     def __init__(self, mesh: Mesh, task: RoundSpec, distributed: Distributed = False) -> None:
         self._task = task
-        self._batches: dict[bytes, asyncio.Task[MeshError | None]] = {}  # by the key of each scoring call
-        self._turn = asyncio.Lock()  # one batch at a time, so that only one probes an outage
-        self._is_closed = False
+        self._states: dict[Positions, bytes | None] = {}
+        self._calls: dict[Run, Call] = {}
         self.evaluations = RoundEvaluations(mesh, task, distributed)
+        self.queue = RunQueue(self.evaluations)
         self.advanced: Callable[[float], None] = lambda _fraction: None
         self.is_cut_short = self.has_outage = False
-        self.batch_s = 0.0
-
-    def close(self) -> None:
-        """Cancel the scoring runs in flight, and start no more."""
-        if not self._is_closed:
-            self._is_closed = True
-            for batch in set(self._batches.values()):
-                batch.cancel()
-
-    async def wait_closed(self) -> None:
-        """Wait for the cancelled runs to end."""
-        await asyncio.gather(*set(self._batches.values()), return_exceptions=True)
+        self.sizes: list[TriedSize] = []
 
     async def prepare(self, k: int) -> None:
-        """Divide the examples, and check that the program works here with demos. Raises RemoteError if it does not.
+        """Divide the examples for up to k demos."""
+        self.data = await asyncio.to_thread(RoundData, self._task, k)
+
+    async def check(self) -> None:
+        """Check that the program works here with demos. Raises RemoteError if it does not.
 
         From then on, repeating the run that succeeded tells an outage from a bad sequence.
         """
-        self.data = data = await asyncio.to_thread(RoundData, self._task, k)
-        state, error = self.evaluations.state({"demos": data.sources[:k]}), None
-        calls = [Call.of(example, state) for example in data.scored[:CHECKED_EXAMPLES]]
+        data = self.data
+        sizes = CHECKED_SIZES if self._task.is_auto else (data.k,)
+        states = [self.evaluations.state({"demos": data.sources[:size]}) for size in sizes]
+        calls = list(map(Call.of, data.scored[:CHECKED_EXAMPLES], cycle(states)))
+        error = None
         for batch in (calls[:1], calls[1:]):
             for call in batch:
                 self.evaluations.rows.pop(call.key, None)
@@ -100,10 +105,15 @@ class CandidateRunner:
         self.has_outage = is_infrastructure_failure(error)
         raise self._failure(error)
 
-    async def demos(self, indices: Sequence[int], until: float) -> list[tuple[bytes, bytes]]:
-        """Return a (demo, trace) pair for each of these sources: a run that scored well, or else the bare example."""
+    async def demos(
+        self, indices: Sequence[int], until: float, helpers: Collection[str] = ()
+    ) -> list[tuple[bytes, bytes]]:
+        """Return a (demo, trace) pair for each of these sources: a run that scored well, or else the bare example.
+
+        helpers: the nodes that make the runs instead of this one.
+        """
         examples = [self.data.sources[index] for index in indices]
-        attempts = await self._attempts(examples, until)
+        attempts = await self._attempts(examples, until, helpers)
         scores, threshold = [one.score for one in attempts if one is not None], self._task.threshold
         if threshold == THRESHOLD and not all(0 <= score <= 1 for score in scores):
             threshold = demo_threshold(scores, ())  # the default presumes scores from 0 to 1
@@ -116,27 +126,37 @@ class CandidateRunner:
             found += [pair for pair in forms if demo_error(pair[0], limit) is None][:1]
         return list(dict.fromkeys(found))
 
+    def search(self, merged: Sequence[Merged], weights: Weights, nodes: int = 1, liars: int = 0) -> Search:
+        """Return the search among the candidates of so many nodes. CPU-bound. Raises InvalidInput without any."""
+        data = self.data
+        seed = self._task.seed
+        f = max_liars(nodes)
+        limit = run_limit(nodes, liars, self._task.runs)
+        has_success = any(one.trace != LABELED for one in merged)
+        if self._task.is_auto:
+            if demos := data.longest_list(merged, nodes, f):
+                return SizeSearch(demos, len(data.scored), limit, seed, has_success=has_success)
+        elif groups := data.groups_of(merged):
+            chooser = data.chooser(merged, data.k, weights, f)
+            budget = search_budget(data.size, limit)
+            return SequenceSearch(chooser, groups, data.k, len(data.scored), budget, seed, has_success=has_success)
+        raise InvalidInput("no example can be a demo; shorten the examples, and upgrade all nodes")
+
     async def rank(
-        self, merged: Sequence[Merged], chooser: Chooser, until: float, nodes: int = 1, scorer: Scorer | None = None
+        self, merged: Sequence[Merged], search: Search, until: float, scorer: Scorer | None = None
     ) -> tuple[Ranked, ...]:
         """Search until loop time `until`, and return the best sequences. Raises MeshError if all fail or score 0.
 
-        scorer: makes the runs on so many nodes; by default this node makes them all.
+        scorer: makes the runs; by default this node makes them all.
         """
-        data, budget = self.data, search_budget(self.data.size, nodes, self._task.runs)
-        if not (groups := await asyncio.to_thread(data.groups_of, merged)):
-            raise InvalidInput("no example can be a demo; shorten the examples, and upgrade all nodes")
-        has_success = any(one.trace != LABELED for one in merged)
-        search = SequenceSearch(
-            chooser, groups, data.k, len(data.scored), budget, self._task.seed, has_success=has_success
-        )
 
         def record(run: Run, outcome: Outcome) -> None:
             search.outcomes[run] = outcome
-            self.advanced(len(search.outcomes) / budget)
+            self.advanced(min(1.0, len(search.outcomes) / search.budget))
 
+        score = scorer or self._score_here
         while not self.is_cut_short and (runs := await asyncio.to_thread(search.wanted)):
-            self.is_cut_short = not await finishes((scorer or self._score_here)(merged, runs, record), until)
+            self.is_cut_short = not await finishes(score(merged, runs, record, search.ahead), until)
             if not search.outcomes:
                 raise MeshTimeout("no scoring run finished before the deadline; raise it, or give none")
             if set(search.outcomes.values()) == {None} and not search.is_sampling:
@@ -144,55 +164,55 @@ class CandidateRunner:
         if set(search.outcomes.values()) == {None}:
             raise self._failure(next((row.error for row in reversed(self.evaluations.rows.values())), None))
         if self.is_cut_short:
-            self.close()
+            self.queue.close()
         elif search.lacks_signal:
-            raise no_signal_error(search.zeros, *self.evaluations.last_zero)
+            raise no_signal_error(list(search.outcomes.values()).count(0), *self.evaluations.last_zero)
+        scores = scores_by_sequence(search.outcomes)
+        for demos in search.compared():
+            calls = self.calls(merged, [run for run in search.outcomes if run.demos == demos])
+            rows = [self.evaluations.rows[call.key] for call in calls if call.key in self.evaluations.rows]
+            self.sizes.append(await asyncio.to_thread(tried_size, len(demos), scores[demos], rows))
         self.advanced(1.0)
         return search.ranking()
 
-    async def outcomes(self, merged: Sequence[Merged], runs: Sequence[Run], wait_s: float) -> dict[int, Outcome]:
-        """Start scoring runs, each only once, and return by position those that have ended within `wait_s`."""
-        examples, positions, rows = range(len(self.data.scored)), range(len(merged)), self.evaluations.rows
-        if not all(run.example in examples and all(one in positions for one in run.demos) for run in runs):
-            raise InvalidInput("a run refers to an example or a candidate that the round does not have")
-        if self._is_closed:
-            raise Closed("this node has stopped scoring")
-        states = {
-            demos: self.evaluations.state({"demos": [fields_of(merged[one].demo) for one in demos]})
-            for demos in {run.demos for run in runs}
-        }
-        calls = [Call.of(self.data.scored[run.example], states[run.demos]) for run in runs]
-        if new := [call for call in calls if call.key not in self._batches and call.key not in rows]:
-            self._batches |= dict.fromkeys((call.key for call in new), asyncio.create_task(self._run_batch(new)))
-        if batches := {self._batches[call.key] for call in calls if call.key not in rows}:
-            for batch in (await asyncio.wait(batches, timeout=wait_s))[0]:
-                if not batch.cancelled() and (error := batch.result()) is not None:
-                    raise error
+    def calls(self, merged: Sequence[Merged], runs: Sequence[Run]) -> list[Call]:
+        """Return the call that makes each run. Raises InvalidInput."""
+        examples = range(len(self.data.scored))
+        for run in runs:
+            if run in self._calls:
+                continue
+            if run.example not in examples or not all(0 <= one < len(merged) for one in run.demos):
+                raise InvalidInput("a run refers to an example or a candidate that the round does not have")
+            if run.demos not in self._states:
+                demos = [fields_of(merged[one].demo) for one in run.demos]
+                self._states[run.demos] = self.evaluations.state({"demos": demos})
+            self._calls[run] = Call.of(self.data.scored[run.example], self._states[run.demos])
+        return [self._calls[run] for run in runs]
+
+    async def outcomes(self, calls: Sequence[Call], wait_s: float) -> dict[int, Outcome]:
+        """Queue scoring runs, and return by position those that have ended here within `wait_s`."""
+        self.queue.add(calls)
+        await self.queue.wait_for(calls, wait_s)
+        rows = self.evaluations.rows
         return {position: _outcome(rows[call.key]) for position, call in enumerate(calls) if call.key in rows}
 
-    async def _run_batch(self, calls: Sequence[Call]) -> MeshError | None:
-        clock = asyncio.get_running_loop().time
-        async with self._turn:
-            started = clock()
-            try:
-                await self.evaluations.run(calls)
-            except MeshError as error:
-                return error
-            self.batch_s = max(self.batch_s, clock() - started)
-        return None
-
     async def _score_here(
-        self, merged: Sequence[Merged], runs: Sequence[Run], record: Callable[[Run, Outcome], None]
+        self, merged: Sequence[Merged], runs: Sequence[Run], record: Callable[[Run, Outcome], None], _ahead: object
     ) -> None:
+        self.queue.add(self.calls(merged, runs), is_required=True)  # also those that an earlier round handed over
         while runs:
-            found = await self.outcomes(merged, runs, REPORT_S)
+            found = await self.outcomes(self.calls(merged, runs), REPORT_S)
             for position, outcome in found.items():
                 record(runs[position], outcome)
             runs = [run for position, run in enumerate(runs) if position not in found]
 
-    async def _attempts(self, examples: Sequence[Mapping[str, Any]], until: float) -> list[_Attempt | None]:
-        """Run the program on examples. None: the run failed, or did not end in time."""
+    async def _attempts(
+        self, examples: Sequence[Mapping[str, Any]], until: float, helpers: Collection[str]
+    ) -> list[_Attempt | None]:
+        """Run the program on examples. None: the run failed, did not end in time, or would add nothing."""
         task, evaluations = self._task, self.evaluations
+        if not needs_teacher(task, self.data.sources):
+            return [None] * len(examples)
         labeled = [fields_of(encode_demo(one)) for one in self.data.sources[: task.labelled]]
         # Only workers of earlier releases read the threshold.
         wanted = {
@@ -206,14 +226,15 @@ class CandidateRunner:
 
         async def run(given: Sequence[Mapping[str, Any]], state: bytes | None, metric: str) -> list[Row | None]:
             calls = [Call.of(example, state) for example in given]
-            await finishes(evaluations.run(calls, metric=metric, keep_results=True, good_examples=probes), until)
+            running = evaluations.run(calls, helpers=helpers, metric=metric, keep_results=True, good_examples=probes)
+            await finishes(running, until)
             rows = (evaluations.rows.get(call.key) for call in calls)
             return [row if row and row.error is None and isinstance(row.prediction, Mapping) else None for row in rows]
 
         first = None
         with contextlib.suppress(AppError):  # a plain program may reject the teacher's state
-            for example in examples:
-                if first := (await run([example], teacher, NO_METRIC))[0]:
+            for batch in [examples] if task.predictors else [[example] for example in examples]:
+                if first := next(filter(None, await run(batch, teacher, NO_METRIC)), None):
                     break
         if first is not None and BOOTSTRAPPED in first.prediction:
             made: list[Any] = [row.prediction if row else {} for row in await run(examples, teacher, NO_METRIC)]
@@ -223,6 +244,8 @@ class CandidateRunner:
                 else None
                 for one in made
             ]
+        if task.is_auto and first is not None and all(first.prediction.keys() <= one.keys() for one in examples):
+            return [None] * len(examples)
         return list(map(_plain_attempt, examples, await run(examples, evaluations.state({}), task.metric)))
 
     def _as_proposed(self, demo: Mapping[str, Any]) -> Mapping[str, Any]:

@@ -34,12 +34,23 @@ from meshnode.evaluation.options import (
 from meshnode.evaluation.request import PreparedRun, RunRequest, normalized, run_settings
 from meshnode.evaluation.state_loading import state_as_object
 from meshnode.mesh import Mesh
+from meshnode.optimization import ladder
 from meshnode.optimization.data_split import find_inputs
+from meshnode.optimization.demo_groups import label_field
 from meshnode.optimization.demos.estimate import TEST_SHARE
 from meshnode.optimization.demos.progress import RoundProgress
 from meshnode.optimization.demos.provenance import demo_json
 from meshnode.optimization.demos.round_data import can_be_demo
-from meshnode.optimization.demos.round_spec import MAX_DATA_BYTES, MAX_DEADLINE_S, MAX_EXAMPLE_BYTES, RUNS, THRESHOLD
+from meshnode.optimization.demos.round_spec import (
+    DEFAULT_K,
+    MAX_DATA_BYTES,
+    MAX_DEADLINE_S,
+    MAX_EXAMPLE_BYTES,
+    RUNS,
+    THRESHOLD,
+    DemoCount,
+    Tolerance,
+)
 from meshnode.optimization.request import INPUTS, examples_digest
 from meshnode.programs.adapters import Predictor
 from meshnode.programs.state_validation import split_model
@@ -50,13 +61,19 @@ log = structlog.get_logger("meshnode.demos")
 KIND = "selection"
 COLUMNS = "columns"  # in a run's settings: the program's name for each column in another letter case
 INSPECTION_PART = 0.1  # of a deadline, at most
+MIN_PER_LABEL = 3  # examples, on average; rarer values are more likely free answers than labels
 
+_K = Rule(lambda given: given == ladder.AUTO or INTEGER.fits(given), 'an integer, or "auto"')
+_TOLERATE = Rule(
+    lambda given: given in (None, "max") or (type(given) is int and 0 <= given < 2**63), 'an integer from 0, or "max"'
+)
 _SHARE = Rule(lambda given: isinstance(given, int | float) and 0 <= given < 0.5, "a share from 0 to below 0.5")
 
 
 class _CommonOptions(TypedDict, total=False):
     seed: Annotated[int, Rule(lambda given: isinstance(given, int) and abs(given) < 2**63, "a 64-bit integer")]
     test_share: Annotated[float, _SHARE]
+    tolerate: Annotated[Tolerance, _TOLERATE]
     name: str | None
     budget_usd: float | None
     tags: Mapping[str, str] | None
@@ -73,6 +90,8 @@ class SelectOptions(RemoteSelectOptions, total=False):
     """The further options of `Demos.select`.
 
     seed: of all random choices; by default 0. test_share: of the examples, set aside for `Selection.held_out`.
+    tolerate: the number of lying nodes to check scores against, or "max" for a third of the nodes; by default 1, from
+    four nodes up. Each adds one run of every example.
     name, budget_usd, tags, task_timeout_s, run, keep: as for `evaluate`. store: as its option `runs`.
     on_run: called with the id of the stored run.
     """
@@ -83,7 +102,7 @@ class SelectOptions(RemoteSelectOptions, total=False):
 
 
 class _Arguments(_CommonOptions, total=False):
-    k: Annotated[int, INTEGER]
+    k: Annotated[DemoCount, _K]
     metric: Annotated[str, Rule(lambda given: isinstance(given, str), "the name of a metric of the app")]
     weights: Weights | None
     deadline_s: Annotated[float | None, SECONDS.or_none()]
@@ -104,7 +123,7 @@ class _AllOptions(_Arguments, SelectOptions, total=False):
 class SelectionRequest(RunRequest, frozen=True, kw_only=True):
     """The arguments of `Demos.select`, with their defaults. state: JSON. max_runs: its argument `runs`."""
 
-    k: int = 8
+    k: DemoCount = DEFAULT_K
     metric: str = "exact"
     weights: Weights | None = None
     deadline_s: float | None = None
@@ -114,14 +133,22 @@ class SelectionRequest(RunRequest, frozen=True, kw_only=True):
     max_runs: int = RUNS
     seed: int = 0
     test_share: float = TEST_SHARE
+    tolerate: Tolerance = None
     on_progress: Callable[[RoundProgress], None] | None = None
     on_run: Callable[[str], None] | None = None
+
+    @property
+    def max_demos(self) -> int:
+        """The most demos that may be selected."""
+        return self.k if isinstance(self.k, int) else ladder.TOP
 
 
 def selection_request(program: str, options: Mapping[str, Any]) -> SelectionRequest:
     """Validate the arguments of `Demos.select`. Raises InvalidInput."""
     check_program_and_metric(program, "")
     fields = validated("select", _AllOptions, options, budget_means="budget_usd")
+    if fields.get("k", ladder.AUTO) != ladder.AUTO:
+        fields["k"] = int(fields["k"])  # it may be NumPy's
     fields["max_runs"], fields["runs"] = fields.get("runs", RUNS), fields.pop("store", None)
     for declared in (RunOptions, AttachedOptions):
         check_options(declared, fields)
@@ -131,7 +158,7 @@ def selection_request(program: str, options: Mapping[str, Any]) -> SelectionRequ
     except msgspec.ValidationError as error:
         raise InvalidInput(f"weights: {error}; give a `Weights`, or leave it out") from None
     request = SelectionRequest(**normalized(fields))
-    if (wrong := Rules(program, request.k, request.weights or Weights()).error()) is not None:
+    if (wrong := Rules(program, request.max_demos, request.weights or Weights()).error()) is not None:
         raise InvalidInput(wrong)
     return request
 
@@ -167,7 +194,8 @@ async def prepare(
     """Find out which fields the program takes, and return the run's settings. Raises InvalidInput."""
     if not examples:
         raise InvalidInput("the training set is empty; give at least one example")
-    if len(list(islice(filter(can_be_demo, examples), request.k))) < min(request.k, len(examples)):
+    needed = min(len(examples), request.k if isinstance(request.k, int) else 1)
+    if len(list(islice(filter(can_be_demo, examples), needed))) < needed:
         limit = f"{MAX_EXAMPLE_BYTES >> 10} KiB"
         raise InvalidInput(f"too few examples are small enough to be demos; shorten them to at most {limit} as JSON")
     identity = run_settings(request.metric, request.state or None)
@@ -180,8 +208,23 @@ async def prepare(
     inputs = find_inputs(renamed(examples, columns), described.inputs, None)
     for gap in described.gaps if request.budget_usd is not None and request.run is None else ():
         log.warning(f"the budget cannot cover {gap}")
+    if request.run is None and (notice := uncovered_labels(examples, request.k, 'k="auto"')):
+        log.warning(notice)
     details = {NAME: request.name, INPUTS: list(inputs.names), COLUMNS: columns or None}
     return PreparedRun(KIND, program, identity, details)
+
+
+def uncovered_labels(examples: Sequence[Mapping[str, Any]], k: DemoCount, auto_option: str) -> str:
+    """Return a warning if the examples have more labels than k, or else "". auto_option: how its reader writes that."""
+    if not isinstance(k, int) or k >= ladder.TOP or (field := label_field(examples)) is None:
+        return ""
+    labels = len({str(example[field]) for example in examples})
+    if not k < labels <= len(examples) / MIN_PER_LABEL:
+        return ""
+    return (
+        f"{field!r} has {labels} different values, so at least {labels - k} of them get no demo; "
+        f"{auto_option} chooses the number of demos, up to {ladder.TOP}"
+    )
 
 
 def renamed(examples: Sequence[Mapping[str, Any]], columns: Mapping[str, str]) -> list[dict[str, Any]]:

@@ -7,7 +7,7 @@ from typing import Any, Literal
 import msgspec
 
 from consensus.bft.quorum import Round
-from consensus.selection.agreement import Proof, check_proof
+from consensus.selection.agreement import Proof, check_proof, read
 from consensus.selection.candidates import fields_of
 from consensus.selection.choice import Chosen, result_digest
 from consensus.selection.scores import SCALE
@@ -90,9 +90,15 @@ def of_proof(proof: Proof) -> Selection:
         chosen = check_proof(proof, verify)
     except ValueError as error:
         raise InvalidInput(f"the proof is invalid: {error}") from None
-    tolerance = "byzantine-tolerant" if Round(proof.mesh_id, proof.round_id, proof.validators).f else "crash-tolerant"
-    round_id = proof.round_id.partition("@")[0]
-    return selection_of(chosen, decided="mesh", round_id=round_id, proof=proof, fault_tolerance=tolerance)
+    liars = read(proof.value, proof.format).rules.tolerated(Round(proof.mesh_id, proof.round_id, proof.validators))
+    return selection_of(
+        chosen,
+        decided="mesh",
+        round_id=proof.round_id.partition("@")[0],
+        proof=proof,
+        fault_tolerance="byzantine-tolerant" if liars else "crash-tolerant",
+        tolerated=liars,
+    )
 
 
 def selection_of(chosen: tuple[Chosen, ...], **how: Any) -> Selection:

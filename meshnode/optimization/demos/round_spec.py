@@ -3,12 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from typing import Literal, TypeAlias
 
 import msgspec
 
 from meshnode.programs.adapters import Predictor
 from meshnode.programs.tasks.run_code import RunCode
 
+#: The number of demos to select, or "auto" to choose it.
+DemoCount: TypeAlias = int | Literal["auto"]
+#: The lying validators to check scores against; "max" for as many as the vote tolerates, and None for the default.
+Tolerance: TypeAlias = int | Literal["max"] | None
+
+DEFAULT_K = 8
 RUNS = 4096
 THRESHOLD = 0.5
 MAX_SCORED = 1024  # examples on which sets are scored
@@ -41,6 +48,10 @@ class RoundSpec(msgspec.Struct, frozen=True):
     examples: their number, with those for the test. inputs: the fields that identify one.
     user, session, variables, code, has_budget: see `RunTask`. predictors: those of a DSPy program.
     is_upgraded: no node has release 0.5 or an earlier one, whose limits on demos and whose similarity apply otherwise.
+
+    Releases up to 0.7 do not know these. is_auto: the round chooses the number of demos, up to the k of its rules.
+    slots: each validator's, when the round opened; empty if one has such a release, and then no run is handed over.
+    runs_ahead: idle slots may make runs that the search does not want yet.
     """
 
     round_id: str
@@ -67,3 +78,6 @@ class RoundSpec(msgspec.Struct, frozen=True):
     has_budget: bool = False
     predictors: tuple[Predictor, ...] = ()
     is_upgraded: bool = False
+    is_auto: bool = False
+    slots: Mapping[str, int] = {}
+    runs_ahead: bool = False

@@ -36,7 +36,7 @@ from meshnode.optimization.demos.request import (
     selection_request,
 )
 from meshnode.optimization.demos.result import Selection
-from meshnode.optimization.demos.round_spec import RUNS, THRESHOLD, RoundSpec
+from meshnode.optimization.demos.round_spec import DEFAULT_K, RUNS, THRESHOLD, DemoCount, RoundSpec
 from meshnode.optimization.demos.selection_run import Host, SelectionRun
 from meshnode.optimization.demos.validator import Validator
 
@@ -99,7 +99,7 @@ class Demos:
         program: str,
         train: Examples,
         *,
-        k: int = 8,
+        k: DemoCount = DEFAULT_K,
         metric: str = "exact",
         weights: Weights | None = None,
         deadline_s: float | None = None,
@@ -117,6 +117,7 @@ class Demos:
         otherwise as `evaluate` does.
 
         train: examples or the path of a data file, as for `evaluate`.
+        k: "auto" chooses the number too, from 0 to 64, and takes far fewer runs than a fixed one.
         weights: of quality, diversity and cost; None uses the shared variables.
         deadline_s: the time limit; None allows all runs, and waits out outages.
         threshold: the minimum score for a run to become a demo; None accepts any truthy score.
@@ -126,14 +127,20 @@ class Demos:
         on_progress: called with each progress update.
         """
         started = asyncio.get_running_loop().time()
-        given = {"k": k, "metric": metric, "weights": weights, "deadline_s": deadline_s, "threshold": threshold}
-        given |= {"state": state, "labelled": labelled, "runs": runs, "on_progress": on_progress}
+        given: dict[str, Any] = {"k": k, "metric": metric, "weights": weights, "deadline_s": deadline_s}
+        given |= {
+            "threshold": threshold,
+            "state": state,
+            "labelled": labelled,
+            "runs": runs,
+            "on_progress": on_progress,
+        }
         async with self._scope(program, options) as (mesh, completed):
             request = selection_request(program, {**given, **completed})
             examples = [dict(example) for example in await read_all(train)]
             described = await describe_program(mesh, program, request)
             prepared = await prepare(mesh, program, examples, request, described)
-            host = Host(mesh, self._mesh_id(), self._weights_in(), self._board, self._participation.rows_of)
+            host = Host(mesh, self._mesh_id(), self._weights_in(), self._board, self._participation.memory_of)
             async with open_run(request, prepared) as run:
                 if run is not None and request.on_run is not None:
                     request.on_run(run.run_id)

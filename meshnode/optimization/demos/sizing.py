@@ -21,11 +21,24 @@ from meshnode.evaluation.run_writer import OpenRun
 from meshnode.evaluation.scheduler.eligible_nodes import can_run
 from meshnode.mesh import Mesh
 from meshnode.models.limits.run_budget import account_of_run
-from meshnode.optimization.demos.estimate import MIN_SAMPLE, fewest_runs, fit_to_budget, held_out_count, teacher_cost
+from meshnode.optimization import ladder
+from meshnode.optimization.demos.coordinator import usable_tolerance
+from meshnode.optimization.demos.estimate import (
+    BUDGET_SHARE,
+    MIN_SAMPLE,
+    fewest_runs,
+    fit_to_budget,
+    held_out_count,
+    ladder_cost,
+    liars_for,
+    teacher_cost,
+)
 from meshnode.optimization.demos.program_runner import finishes
+from meshnode.optimization.demos.provenance import demo_json
 from meshnode.optimization.demos.request import SelectionRequest
+from meshnode.optimization.demos.round_data import needs_teacher
 from meshnode.optimization.demos.round_evaluations import RoundEvaluations
-from meshnode.optimization.demos.round_spec import RoundSpec
+from meshnode.optimization.demos.round_spec import DEFAULT_K, RoundSpec, Tolerance
 from meshnode.optimization.sampling import (
     PRICED_EXAMPLES,
     JobBudget,
@@ -53,6 +66,7 @@ async def fitted(
     mesh: Mesh,
     spec: RoundSpec,
     request: SelectionRequest,
+    tolerate: Tolerance,
     train: Sequence[Mapping[str, Any]],
     run: OpenRun | None,
     until: float,
@@ -68,11 +82,14 @@ async def fitted(
     job = JobBudget(spec.program, spec.examples, spec.seed, spec.runs, request.k, request.test_share)
     offering = sum(can_run(one, spec.program, spec.tags) for one in mesh.members())
 
+    k = request.k if isinstance(request.k, int) else DEFAULT_K  # the demos of the run that is priced
+    has_teacher = needs_teacher(spec, train)
+
     async def price() -> float:
         if resumed is not None and await asyncio.to_thread(resumed.load_checkpoint, spec.run) is not None:
             return 0.0  # it has decided without a sample
         evaluations = RoundEvaluations(mesh, spec, "auto")
-        settings = replace(evaluations.settings, state=evaluations.state({"demos": drawn[-request.k :]}), cache=False)
+        settings = replace(evaluations.settings, state=evaluations.state({"demos": drawn[-k:]}), cache=False)
         settings = replace(settings, wait_out_outages=offering > 0)  # or it would wait for a mistyped program
         priced = BatchedEvaluation(mesh, spec.program, drawn[:PRICED_EXAMPLES], settings)
         with suppress(AppError):  # the round reports it
@@ -83,7 +100,7 @@ async def fitted(
         predictors = await predictors_of(mesh, spec.program, spec.tags)
         shows_labeled = not predictors or shows_demos(predictors, set(drawn[0]))
         mean = sum(priced.costs.values()) / len(priced.costs)
-        return mean * bootstrap_factor(priced, request.k, shows_labeled=shows_labeled)
+        return mean * (bootstrap_factor(priced, k, shows_labeled=shows_labeled) if has_teacher else 1)
 
     async def budget() -> float | None:
         own_usd = request.budget_usd or _enclosing_budget(mesh, spec)
@@ -92,24 +109,36 @@ async def fitted(
         return None if (left_usd := await job.left_usd()) is None else min(left_usd, own_usd or left_usd)
 
     nodes = min(MAX_VALIDATORS, max(1, offering))
-    teacher = teacher_cost(request.k, request.labelled if spec.predictors else 0)
+    teacher = teacher_cost(k, request.labelled if spec.predictors else 0) if has_teacher else 0
+    tolerate = usable_tolerance(mesh.members(), tolerate)
+    max_demos = len(ladder.longest_list(drawn[: ladder.TOP], lambda one: len(demo_json(one))))
+
+    def auto_cost(examples: int) -> float:
+        return ladder_cost(examples, nodes, liars_for(nodes, tolerate), request.test_share, teacher, max_demos)
+
+    def fit(affordable: float) -> tuple[int, int]:
+        if not spec.is_auto:
+            return fit_to_budget(affordable, spec.examples, nodes, k, spec.runs, request.test_share, teacher, tolerate)
+        sizes = range(spec.examples, MIN_SAMPLE, -1)
+        return next((one for one in sizes if auto_cost(one) <= BUDGET_SHARE * affordable), MIN_SAMPLE), spec.runs
+
     if (affordable := await stored_runs(run)) is None:
         if await budget() is None:
             return spec
         price_usd = await price()
         affordable = runs_within(await budget(), price_usd)
-        if affordable < (needed := PRICED_EXAMPLES + fewest_runs(nodes, request.k, request.test_share, teacher)):
+        fewest = auto_cost(MIN_SAMPLE) if spec.is_auto else fewest_runs(nodes, k, request.test_share, teacher)
+        if affordable < (needed := PRICED_EXAMPLES + fewest):
+            wanted = "demos" if spec.is_auto else f"{k} demos"
             problem = (
-                f"a budget of {dollars(affordable * price_usd)} is too small to select {request.k} demos, "
+                f"a budget of {dollars(affordable * price_usd)} is too small to select {wanted}, "
                 f"and {dollars(ADVISED_MARGIN * needed * price_usd)} is enough"
             )
             if current_run().job is None:
                 raise BudgetUsedUp(problem, run_id=spec.account)
             log.warning(f"{problem}; the job may pause before it has a result")
         await store_runs(run, affordable)
-    used, runs = await job.size(
-        fit_to_budget(affordable, spec.examples, nodes, request.k, spec.runs, request.test_share, teacher)
-    )
+    used, runs = await job.size(fit(affordable))
     if used < spec.examples:
         spec = replace(spec, train=pack(drawn[: used - held_out_count(used, request.test_share)]), examples=used)
     return replace(spec, runs=runs)

@@ -16,7 +16,7 @@ import asyncio
 import contextlib
 import secrets
 from collections import Counter
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
 import msgspec
@@ -51,10 +51,10 @@ from meshnode.core.text.redaction import hide_in_text
 from meshnode.errors import InvalidInput, MeshError, MeshTimeout, StorageError, Unreachable
 from meshnode.mesh import Mesh
 from meshnode.optimization.demos.journal import SignedMessageLog, SignedMessages
-from meshnode.optimization.demos.program_runner import CandidateRunner
+from meshnode.optimization.demos.pace import helpers_for, is_overdue
+from meshnode.optimization.demos.program_runner import CandidateRunner, finishes
 from meshnode.optimization.demos.progress import RoundProgress, progress_in
 from meshnode.optimization.demos.round_spec import RoundSpec
-from meshnode.optimization.demos.sequence_search import Outcome, Run
 from meshnode.optimization.demos.shared_scoring import MAX_SLOWDOWN, POLL_S, SharedScoring
 from meshnode.optimization.demos.vote_message import VoteMessage
 from meshnode.recovery import Reason
@@ -108,7 +108,9 @@ class Validator:
         self._limit: asyncio.Timeout | None = None
         self._absent: set[str] = set()  # according to the coordinator
         self._gone: set[str] = set()  # validators known to have died or left
+        self._run_s: Mapping[str, float] = {}  # by validator, according to the coordinator
         self._candidates_closed = asyncio.Event()
+        self._scoring: SharedScoring | None = None
         self._signed_log = signed_log
         self._on_progress = on_progress
         self._core: Simplex | None = None
@@ -116,6 +118,7 @@ class Validator:
         self._logged: tuple[RoundState, RoundProgress] | None = None
         self._inbox: asyncio.Queue[tuple[str, Message]] = asyncio.Queue(INBOX)
         self._changed = asyncio.Event()
+        self._background: list[asyncio.Task[None]] = []
         self._send_tasks: set[asyncio.Task[None]] = set()
         self._in_flight: Counter[str] = Counter()  # by peer
 
@@ -129,34 +132,34 @@ class Validator:
         with contextlib.suppress(*UNDECODABLE, asyncio.QueueFull):
             self._inbox.put_nowait((peer, _message_decoder.decode(raw)))
 
-    def keep(self, absent: Iterable[str]) -> None:
-        """Record a heartbeat of the coordinator."""
+    def keep(self, absent: Iterable[str], run_s: Mapping[str, float]) -> None:
+        """Record a heartbeat of the coordinator; see `KeepRound`."""
+        self._run_s = run_s
         self._heartbeat_at, self._absent = self._loop_time(), set(absent)
         self.is_wanted.set()
 
     def leave(self, error: MeshError) -> None:
         """Cancel the program runs, and make `run` return."""
         self.error, self.end = self.error or error, self._loop_time()
-        self.bench.close()
+        self.bench.queue.close()
         if self._limit is not None and not self._limit.expired():
             self._limit.reschedule(self.end)
 
-    async def outcomes(self, runs: Sequence[Run]) -> dict[int, Outcome]:
-        """Start scoring runs for a validator, and return by position those that end soon. Raises MeshError."""
+    async def scoring(self) -> SharedScoring | None:
+        """Return this node's part in the scoring, or None if that does not begin soon. Raises InvalidInput."""
         try:
             await asyncio.wait_for(self._candidates_closed.wait(), POLL_S)
         except TimeoutError:
-            return {}
-        state = self.state
-        if state is None or self._loop_time() >= self.end:
+            return None
+        if self.state is None or self._loop_time() >= self.end:
             raise InvalidInput("this node has left the round")
-        return await self.bench.outcomes(state.merged, runs, POLL_S)
+        return self._scoring
 
     async def run(self) -> None:
         """Run the round until it is decided, or until this validator leaves it."""
         stop = self.mesh.state.listen(self._on_change)
         self.bench.advanced = self._on_run
-        watching = asyncio.get_running_loop().create_task(self._watch_members())
+        self._background.append(asyncio.create_task(self._watch_members()))
         try:
             async with asyncio.timeout_at(self.end) as self._limit:
                 await self.is_wanted.wait()
@@ -178,10 +181,11 @@ class Validator:
             stop()
             self.end, self._limit = self._loop_time(), None
             self._candidates_closed.set()
-            self.bench.close()
-            for task in (watching, *self._send_tasks):
+            self.bench.queue.close()
+            for task in (*self._background, *self._send_tasks):
                 task.cancel()
-            await self.bench.wait_closed()
+            await asyncio.gather(*self._background, return_exceptions=True)
+            await self.bench.queue.wait_closed()
         self._report_progress()
 
     async def _watch_members(self) -> None:
@@ -208,11 +212,13 @@ class Validator:
     async def _through_the_log(self, signed: SignedMessages) -> None:
         state = self._current_state()
         await self.bench.prepare(state.rules.k)
+        await self._check_program()
         if state.phase == "candidates" and self.me not in state.submitted:
             await self._submit(state, signed)
         await self._pass("candidates")
-        self._candidates_closed.set()
         state = self._current_state()
+        self._scoring = SharedScoring(self.mesh, self.task, state, self.bench, lambda: self._gone, self._paces)
+        self._candidates_closed.set()
         if state.phase == "commitments":
             await self._commit(state, signed)
         await self._pass("commitments")
@@ -222,6 +228,26 @@ class Validator:
         until = min(self._phase_deadline("reveals"), self._loop_time() + STRAGGLER_S)
         await self._wait(self._is_decided, until, lambda: not self._awaited())
 
+    async def _check_program(self) -> None:
+        """Wait for the runner's check. If that is much slower than the runs of others, it goes on in the background."""
+
+        async def check() -> None:
+            try:
+                await self.bench.check()
+            except MeshError as error:
+                self.leave(error)
+
+        started = self._loop_time()
+        checking = asyncio.create_task(check())
+        self._background.append(checking)
+        while not (await asyncio.wait([checking], timeout=MEMBER_CHECK_S))[0]:
+            if self.task.slots and is_overdue(self._loop_time() - started, self._run_s):
+                self.bench.evaluations.is_overdue = True
+                return
+        checking.result()
+        if self.error is not None:
+            raise self.error
+
     def _awaited(self) -> set[str]:
         """Return the validators that have yet to contribute to this phase, and are not known to be gone."""
         state = self._current_state()
@@ -229,6 +255,10 @@ class Validator:
         if state.phase == "reveals":
             return committed - {one.node_id for one in state.reveals} - self._gone
         return state.validators.keys() - (state.submitted if state.phase == "candidates" else committed) - self._gone
+
+    def _paces(self) -> dict[str, float]:
+        """Return the time of a run at each validator, as far as it is known."""
+        return {**self._run_s, self.me: self.bench.evaluations.run_s}
 
     def _has_shown(self, state: RoundState) -> bool:
         return state.phase == "decided" or any(one.node_id == self.me for one in state.reveals)
@@ -245,9 +275,14 @@ class Validator:
 
     async def _candidates(self, state: RoundState) -> Submit:
         the_round, order = state.round, sorted(state.validators)
-        mine = self.bench.data.share(order.index(self.me), len(order), candidates_each(len(order)))
-        until = self._phase_deadline("candidates")
-        found = await self.bench.demos(mine, until)
+        position = order.index(self.me)
+        most = candidates_each(len(order))
+        mine = self.bench.data.share(position, len(order), most)
+        helpers: set[str] = set()
+        if not state.rules.tolerated(the_round):  # a liar could otherwise write the candidates of others
+            helpers = helpers_for(self.me, self._paces(), self.task.slots, len(mine)) - self._gone
+        found = await self.bench.demos(mine, self._phase_deadline("candidates"), helpers)
+        found = list(dict.fromkeys([*found, *self.bench.data.backups(position, len(order), the_round.f)]))[:most]
         limit = (SubmitLarge if self.task.is_upgraded else Submit).max_bytes
         bare = _within([Candidate(demo, trace, self.me) for demo, trace in found], limit)
         own = tuple(msgspec.structs.replace(one, signature=self.sign(one.signed_bytes(the_round))) for one in bare)
@@ -274,12 +309,16 @@ class Validator:
         )
 
     async def score(self, merged: Sequence[Merged], k: int) -> tuple[Ranked, ...]:
-        """Search for sequences of k candidates, and return the best ones."""
+        """Search for sequences of up to k candidates, and return the best ones."""
+        del k  # the runner was prepared for it
         state = self._current_state()
-        the_round = state.round
-        scoring = SharedScoring(self.mesh, state.id, the_round, self.bench, lambda: self._gone)
-        chooser = await asyncio.to_thread(self.bench.data.chooser, merged, k, state.rules.weights, the_round.f)
-        return await self.bench.rank(merged, chooser, self._phase_deadline("commitments"), the_round.n, scoring.score)
+        scoring = self._scoring
+        assert scoring is not None, "the scoring begins once the candidates are fixed"
+        search = await asyncio.to_thread(self.bench.search, merged, state.rules.weights, state.round.n, scoring.liars)
+        until = self._phase_deadline("commitments")
+        ranking = await self.bench.rank(merged, search, until, scoring.score)
+        await finishes(scoring.finish(), until)
+        return ranking
 
     async def _pass(self, phase: Phase) -> None:
         """Wait for a phase to end. Propose to proceed if a quorum has waited long, or only for dead validators."""

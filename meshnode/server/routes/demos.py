@@ -25,7 +25,7 @@ from meshnode.optimization.demos import SelectDemos, SelectionUpdate
 from meshnode.optimization.demos.messages import CancelSelection, GetRecentRounds
 from meshnode.optimization.demos.progress import plain
 from meshnode.optimization.demos.request import RemoteSelectOptions
-from meshnode.optimization.demos.round_spec import MAX_DEADLINE_S
+from meshnode.optimization.demos.round_spec import MAX_DEADLINE_S, DemoCount
 from meshnode.server.node_protocol import ServedNode
 from meshnode.server.responses import error_body, json_response, to_json
 from meshnode.server.routes import node_of
@@ -41,7 +41,7 @@ class SelectDemosBody(RemoteSelectOptions, total=False):
 
     program: Required[str]
     train: Required[list[dict[str, Any]]]
-    k: int
+    k: DemoCount
     metric: str
     deadline_s: Annotated[float, msgspec.Meta(gt=0, le=MAX_DEADLINE_S)] | None
 

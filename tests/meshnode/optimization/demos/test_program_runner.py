@@ -13,7 +13,7 @@ import pytest
 
 from consensus.bft.messages import Status
 from consensus.selection.candidates import Candidate, demo_error, fields_of, merge
-from consensus.selection.choice import Chooser, Weights
+from consensus.selection.choice import Weights
 from meshnode.core.serialization import pack, unpack
 from meshnode.errors import Overloaded
 from meshnode.evaluation.scheduler.messages import RunTask, TaskError, TaskReply
@@ -62,6 +62,7 @@ async def bench(workers: Workers, **options: Any) -> CandidateRunner:
         form(["n1"], "p", workers)["n1"], RoundSpec("r", "p", "exact", pack(EXAMPLES), 60, **options)
     )
     await runner.prepare(2)
+    await runner.check()
     runner.data.sources, runner.data.scored = EXAMPLES[:6], EXAMPLES[6:]
     workers.states.clear()
     return runner
@@ -70,9 +71,10 @@ async def bench(workers: Workers, **options: Any) -> CandidateRunner:
 async def ranking(runner: CandidateRunner, *demos: Any, seconds: float = 60.0):
     merged = merge(Candidate(encode_demo(demo), b"[]", "n1") for demo in demos)
     try:
-        return await runner.rank(merged, Chooser(merged, 2, Weights()), asyncio.get_running_loop().time() + seconds)
+        return await runner.rank(merged, runner.search(merged, Weights()), asyncio.get_running_loop().time() + seconds)
     finally:
-        await runner.wait_closed()
+        runner.queue.close()
+        await runner.queue.wait_closed()
 
 
 def right(example: Mapping[str, Any], _state: Mapping[str, Any]) -> Any:

@@ -7,73 +7,15 @@ import functools
 import itertools
 from collections import Counter
 
-import msgspec
 import pytest
 
-from consensus.selection.choice import Weights
-from meshnode.core.serialization import pack, unpack
 from meshnode.errors import BudgetUsedUp, InvalidInput, RemoteError
 from meshnode.evaluation.scheduler.messages import RunTask, TaskError, TaskReply
-from meshnode.optimization.demos import Demos
 from meshnode.optimization.demos.estimate import estimated_runs
-from meshnode.optimization.demos.sequence_search import Run
+from meshnode.optimization.demos.scoring_runs import Run
 from meshnode.optimization.demos.shared_scoring import ScoreRuns, accepted, missing_reports
-from tests.meshnode.optimization.demos.app import color, examples
-from tests.meshnode.optimization.demos.in_process import form, keys_of
-from tests.simulation.replication.loop import VirtualLoop, run
-
-TRAIN = examples(24)
-
-
-class InlineLoop(VirtualLoop):
-    def run_in_executor(self, _executor, func, *args):
-        future = self.create_future()
-        future.set_result(func(*args))
-        return future
-
-
-class World:
-    """Nodes that run the color program. scoring_runs: how often each was made. on_run: called before each."""
-
-    def __init__(self, nodes, run_s=0.01):
-        keys = keys_of(0, nodes)
-        self.meshes = list(form(keys, "color", self.work).values())
-        self.services = [
-            Demos(mesh, sign=key.sign, public_key=key.public_key().public_bytes_raw(), mesh_id=lambda: "mesh")
-            for mesh, key in zip(self.meshes, keys.values(), strict=True)
-        ]
-        for service in self.services:
-            service.serve()
-        self.run_s = run_s
-        self.scoring_runs = Counter()
-        self.on_run = lambda: None
-        self.phase, self.seconds = "", 0.0
-
-    async def work(self, task, _caller):
-        self.on_run()
-        await asyncio.sleep(self.run_s)
-        example, state = unpack(task.example), msgspec.json.decode(task.state or b"{}")
-        if state.get("demos") and task.options.cache:
-            self.scoring_runs[task.example, task.state] += 1
-        prediction = color()(example, state=state)
-        return TaskReply(pack(prediction), float(prediction["answer"] == example["answer"]), seconds=self.run_s)
-
-    def select(self, train=TRAIN, **options):
-        found = []
-
-        def report(progress):
-            self.phase = progress.phase
-
-        async def select():
-            found.append(
-                await self.services[0].select("color", train, k=3, weights=Weights(), on_progress=report, **options)
-            )
-            self.seconds = loop.time() - started
-
-        loop = InlineLoop()
-        started = loop.time()
-        run(loop, select())
-        return found[0]
+from tests.meshnode.optimization.demos.app import examples
+from tests.meshnode.optimization.demos.world import TRAIN, World
 
 
 @functools.cache
@@ -86,15 +28,18 @@ async def down(_task, _caller):
 
 
 @pytest.mark.sweep
-@pytest.mark.parametrize(("nodes", "copies"), [(1, 1), (3, 1), (4, 2), (7, 3)])
-def test_each_run_is_made_by_one_node_more_than_may_lie(nodes, copies):
+@pytest.mark.parametrize(
+    ("nodes", "tolerate", "copies"),
+    [(7, None, 2), (1, None, 1), (3, None, 1), (4, None, 2), (4, 0, 1), (7, "max", 3), (10, 2, 3)],
+)
+def test_each_run_is_made_by_one_node_more_than_may_lie(nodes, tolerate, copies):
     world = World(nodes)
-    chosen = world.select()
+    chosen = world.select(tolerate=tolerate)
     assert (chosen.decided, len(chosen.demos)) == ("mesh" if nodes > 1 else "local", 3)
     assert set(world.scoring_runs.values()) == {copies}
     runs = [mesh.runs for mesh in world.meshes]
     assert min(runs) > max(runs) / 4
-    assert sum(runs) <= estimated_runs(len(TRAIN), nodes, 3)
+    assert sum(runs) <= estimated_runs(len(TRAIN), nodes, 3, tolerate=tolerate)
 
 
 @pytest.mark.sweep
@@ -108,7 +53,7 @@ def test_one_faulty_scorer_in_four_changes_nothing(fault):
         if fault == "never responds":
             await asyncio.Event().wait()
         found = await honest(request, caller)
-        return {at: 1e9 * (1 - score) if fault == "lies" else float("nan") for at, score in found.items()}
+        return {at: 1e9 * (score != 1) if fault == "lies" else float("nan") for at, score in found.items()}
 
     if fault == "is an earlier release":
         del faulty.handlers[ScoreRuns]

@@ -1,0 +1,48 @@
+"""Summarizes the score and the cost of each number of demos that a search has tried. No proof covers these figures."""
+
+from __future__ import annotations
+
+import math
+from collections import defaultdict
+from collections.abc import Iterable, Sequence
+from statistics import fmean, median_low
+
+from meshnode.evaluation.batched import costs_of
+from meshnode.evaluation.results import Row, percent
+from meshnode.optimization.demos.result import TriedSize
+
+
+def tried_size(demos: int, scores: Sequence[float], rows: Iterable[Row]) -> TriedSize:
+    """Summarize one sequence, from all its scores and this node's rows of it. Blocks, since it may load the prices."""
+    paid = [row for row in rows if row.uses and row.error is None and not row.cached]
+    tokens = [sum(use.prompt_tokens for use in row.uses) for row in paid]
+    costs = costs_of(dict(enumerate(paid))).values()
+    return TriedSize(
+        demos=demos,
+        score=percent(math.fsum(scores), len(scores)),
+        examples=len(scores),
+        prompt_tokens=round(fmean(tokens)) if any(tokens) else None,
+        usd_per_1000=round(1000 * fmean(costs), 6) if costs else None,
+    )
+
+
+def median_sizes(reports: Iterable[TriedSize]) -> list[TriedSize]:
+    """Combine the validators' summaries, the largest size first."""
+    by_size = defaultdict(list)
+    for one in reports:
+        by_size[one.demos].append(one)
+    combined = []
+    for demos, own in sorted(by_size.items(), reverse=True):
+        tokens = [one.prompt_tokens for one in own if one.prompt_tokens is not None]
+        costs = [one.usd_per_1000 for one in own if one.usd_per_1000 is not None]
+        examples, score = median_low((one.examples, one.score) for one in own)
+        combined.append(
+            TriedSize(
+                demos=demos,
+                score=score,
+                examples=examples,
+                prompt_tokens=median_low(tokens) if tokens else None,
+                usd_per_1000=median_low(costs) if costs else None,
+            )
+        )
+    return combined
