@@ -18,8 +18,10 @@ from meshnode.mesh import Mesh
 from meshnode.models.limits.prices import price_of
 from meshnode.models.routing.advertisements import Offer
 from meshnode.optimization import cost_rules, mutation
+from meshnode.optimization.demo_sizes import DemoSizes, with_fixed_demos
+from meshnode.optimization.finite import size_of
 from meshnode.optimization.reflective.contents import without_media
-from meshnode.optimization.request import OptimizationRequest, PreparedSearch, prepare
+from meshnode.optimization.request import OptimizationRequest, PreparedSearch, make_strategy, prepare
 from meshnode.optimization.search_space import State
 from meshnode.optimization.state_precheck import predictors_of
 from meshnode.optimization.strategies import Overhead
@@ -59,6 +61,14 @@ class _Request(NamedTuple):
     completion_tokens: float
 
 
+class _Plan(NamedTuple):
+    """states: the base, and a sample of the `others`, which are the further trials."""
+
+    states: list[State]
+    others: int
+    overhead: Overhead
+
+
 async def estimate_optimization(
     mesh: Mesh, program: str, examples: Examples, request: OptimizationRequest, pins: Pins | None
 ) -> OptimizationEstimate:
@@ -74,7 +84,7 @@ def _estimate(
     predictors: Sequence[Predictor] | None,
     offers: Mapping[str, Offer],
 ) -> OptimizationEstimate:
-    space, rng, others = search.space, random.Random(request.seed), search.max_trials - 1
+    space, rng = search.space, random.Random(request.seed)
     lengths = _lengths(space.examples, rng)
     demo_lengths = _lengths(space.demos, rng) or lengths
     notes = [f"tokens are estimated from text lengths, with {UNKNOWN_TOKENS} for each field that is not in the data"]
@@ -87,10 +97,12 @@ def _estimate(
         notes.append("each predictor is taken to run once; tool loops, retries and judges are not counted")
     if request.budget_usd is not None:
         notes.append("the budget is not counted; if it is too small for this, the search uses fewer examples")
-    states = [space.base, *(one.state for one in mutation.starting_candidates(space, rng))][: others + 1]
-    states += [mutation.draw(space, rng) for _ in range(min(SAMPLE, others + 1 - len(states)))]
+    if search.sizes is None:
+        states, others, overhead = _plan(search, rng)
+    else:
+        states, others, overhead = _plan_with_sizes(search, search.sizes, request, rng)
+        notes.append("every number of demos is taken to fit the model's context, and later trials to use the largest")
     requests = [[_request(one, state, lengths, demo_lengths) for one in predictors] for state in states]
-    overhead: Overhead = getattr(search.strategy, "overhead", lambda _: Overhead())(others)
     # An example is shown with the program's outputs and the current instructions.
     outputs, texts = fmean(one.completion_tokens for one in requests[0]), len(str(space.base.get("instructions", "")))
     shown = overhead.examples_shown * (sum(demo_lengths.values()) / CHARACTERS_PER_TOKEN + outputs)
@@ -121,9 +133,11 @@ def _estimate(
         saved = (winner - first) * (each - min(rest, default=each))  # the winner may be the cheapest candidate
         longer = (_Request(one.model, overhead.instruction_tokens, 0) for sent in requests for one in sent)
         growth = sum(_usd(one, prices[one.model]) for one in longer) / len(requests)
-        usd = round(fixed + share * extra + least * each - saved, 6), round(fixed + extra + most * (each + growth), 6)
+        longest = test * (max(rest, default=each) - each) if search.sizes else 0.0  # it may win, and is then tested
+        high = fixed + extra + most * (each + growth) + longest
+        usd = round(fixed + share * extra + least * each - saved, 6), round(high, 6)
     return OptimizationEstimate(
-        trials=search.max_trials,
+        trials=others + 1,
         train=len(space.demos),
         examples=size,
         test=test,
@@ -135,6 +149,31 @@ def _estimate(
         usd=usd,
         notes=notes,
     )
+
+
+def _plan(search: PreparedSearch, rng: random.Random) -> _Plan:
+    space = search.space
+    others = search.max_trials - 1
+    states = [space.base, *(one.state for one in mutation.starting_candidates(space, rng))][: others + 1]
+    states += [mutation.draw(space, rng) for _ in range(min(SAMPLE, others + 1 - len(states)))]
+    return _Plan(states, others, getattr(search.strategy, "overhead", lambda _: Overhead())(others))
+
+
+def _plan_with_sizes(
+    search: PreparedSearch, sizes: DemoSizes, request: OptimizationRequest, rng: random.Random
+) -> _Plan:
+    space = search.space
+    candidates = [*sizes.usual_candidates(), *mutation.further_candidates(space)]
+    states = [space.base, *(one.state for one in candidates)][: search.max_trials]
+    later = _Plan([], 0, Overhead())
+    if request.has_second_stage and len(states) < search.max_trials:
+        rest = with_fixed_demos(space, candidates[0].state)
+        trials = search.max_trials - len(states)
+        if request.strategy != "gepa":
+            trials = min(trials, size_of(rest) or trials)
+        later = _plan(search._replace(space=rest, strategy=make_strategy(rest, request), max_trials=trials + 1), rng)
+    runs = later.overhead.program_runs + (0 if space.shows_labeled else sizes.top)
+    return _Plan(states + later.states[1:], len(states) - 1 + later.others, later.overhead._replace(program_runs=runs))
 
 
 def _lengths(examples: Sequence[Mapping[str, Any]], rng: random.Random) -> dict[str, float]:

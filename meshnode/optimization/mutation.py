@@ -21,14 +21,24 @@ def starting_candidates(space: Space, rng: random.Random) -> list[Candidate]:
 
     Every built-in strategy proposes these first, so that none loses to them.
     """
-    bases = [{**space.base, MODEL: model} for model in space.models] or [dict(space.base)]
+    bases = bases_by_model(space)
     candidates = []
     if space.groups is not None and space.shows_labeled:
         demos = space.groups.typical(space.shown, rng)
         candidates = [Candidate({**base, "demos": demos}, note="diverse demos") for base in bases]
     candidates += [Candidate(base, note="base on another model") for base in bases if base != space.base]
+    return candidates + further_candidates(space)
+
+
+def further_candidates(space: Space) -> list[Candidate]:
+    """Return each further kind of demos that the space allows, on each model."""
     further = further_demos(space).items()
-    return candidates + [Candidate({**base, "demos": own}, note=kind) for kind, own in further for base in bases]
+    return [Candidate({**base, "demos": own}, note=kind) for kind, own in further for base in bases_by_model(space)]
+
+
+def bases_by_model(space: Space) -> list[dict[str, Any]]:
+    """Return the base on each model, or the base alone if there is no choice."""
+    return [{**space.base, MODEL: model} for model in space.models] or [dict(space.base)]
 
 
 def draw(space: Space, rng: random.Random) -> dict[str, Any]:

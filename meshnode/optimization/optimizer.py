@@ -35,13 +35,21 @@ from meshnode.optimization import held_out, trial_progress
 from meshnode.optimization.concurrency import run_all
 from meshnode.optimization.cost_rules import cheapest_on_target, drop_dominated, is_like, next_on_target
 from meshnode.optimization.demo_kinds import KINDS, LARGER_SET, affords_larger, kind_of
+from meshnode.optimization.demo_sizes import DemoSizes, with_fixed_demos
 from meshnode.optimization.finite import WithoutRepeats
 from meshnode.optimization.history import History
 from meshnode.optimization.instruction_diff import diff_instructions
+from meshnode.optimization.mutation import further_candidates
 from meshnode.optimization.options import OptimizeOptions
 from meshnode.optimization.reflective.side_runs import SideRuns
 from meshnode.optimization.reflective.strategy import Gepa
-from meshnode.optimization.request import OptimizationRequest, PreparedSearch, optimization_request, prepare
+from meshnode.optimization.request import (
+    OptimizationRequest,
+    PreparedSearch,
+    make_strategy,
+    optimization_request,
+    prepare,
+)
 from meshnode.optimization.reserve import Reserve
 from meshnode.optimization.results import (
     HeldOut,
@@ -53,6 +61,7 @@ from meshnode.optimization.results import (
 from meshnode.optimization.sampling import (
     FULL_PASSES,
     JOB_SHARE,
+    LADDER_PASSES,
     MIN_SAMPLED,
     PRICED_EXAMPLES,
     RACE_PASSES,
@@ -68,7 +77,7 @@ from meshnode.optimization.score_scale import real_scores, with_failure_score
 from meshnode.optimization.search_space import Candidate, Space, Trial, best_of, digest, prompt_size
 from meshnode.optimization.signal_check import SignalCheck
 from meshnode.optimization.state_precheck import saved_program, takes_no_state
-from meshnode.optimization.strategies import Beam, Bootstrap, Genetic, RandomSearch
+from meshnode.optimization.strategies import Beam, Bootstrap, Genetic, RandomSearch, Strategy
 from meshnode.optimization.tradeoff import best_of_each_kind, trade_offs
 from meshnode.optimization.trial_runner import TrialRunner
 from meshnode.programs.state_validation import MODEL
@@ -127,6 +136,7 @@ class Optimizer:
     ) -> None:
         self._mesh, self._program, self._request, self._history = mesh, program, request, history
         self._space, self._strategy, self._test = search.space, search.strategy, search.test
+        self._sizes = search.sizes
         self._key = None if search.inputs is None else search.inputs.key
         self._max_trials, self._first_budget_usd = search.max_trials, search.first_budget_usd
         self._known = {} if history is None else history.known
@@ -137,7 +147,7 @@ class Optimizer:
         size = len(self._space.examples)
         races = request.race and self._space.rules.races and getattr(self._strategy, "races", True)
         self._rule: Rule = getattr(self._strategy, "rule", _default_rule(self._space)) if races else score_all
-        self._order = shuffled(size, request.seed) if races else range(size)
+        self._order = shuffled(size, request.seed) if races or self._sizes else range(size)
         self._sample, self._runner.scored = Sample(size, len(self._test), len(self._space.demos)), size
         self._open_run = run
         self._reserve = Reserve(self._run_id, request.budget_usd or current_run().budget_usd)
@@ -217,13 +227,15 @@ class Optimizer:
         needs_all = not getattr(self._strategy, "races", True) and not isinstance(self._strategy, Gepa)
         if not space.rules.samples or needs_all or sum(whole) <= MIN_SAMPLED:
             return
-        run, job = self._open_run, JobBudget(self._program, request.strategy, request.seed, whole)
+        sizes = self._sizes
+        longest = [sizes.top] if sizes else []  # the price depends on it
+        run, job = self._open_run, JobBudget(self._program, request.strategy, request.seed, whole, *longest)
         has_job_budget = (run is None or run.resumed_from is None) and await job.left_usd() is not None
         affordable, is_jobs = await stored_runs(run), False
         if affordable is None and self._first_budget_usd is None and not has_job_budget:
             return
         order = shuffled(whole.scored, request.seed)
-        passes = FULL_PASSES if self._rule is score_all else RACE_PASSES
+        passes = LADDER_PASSES if request.only_chooses_size else FULL_PASSES if self._rule is score_all else RACE_PASSES
 
         async def price() -> float:
             """Return the cost of one run of the base and one of the costliest model with demos."""
@@ -231,12 +243,15 @@ class Optimizer:
             demos = {"demos": [dict(one) for one in space.demos[: space.shown]]} if space.shown else {}
             states = [{**space.base, **demos, **({MODEL: model} if model else {})} for model in space.models or [""]]
             base = await self._runner.price(space.base, examples, 0, True, job)
+            taught = 0 if sizes and space.shows_labeled else space.shown
             others = [
-                await self._runner.price(one, examples, space.shown, space.shows_labeled, job)
+                await self._runner.price(one, examples, taught, space.shows_labeled, job)
                 for one in states
                 if one != space.base
             ]
-            return base + max([base, *others])
+            most = max([base, *others])
+            # The longest list is not run, because it may overflow the context or use up the budget.
+            return base + (base + (most - base) * sizes.top / space.shown if sizes else most)
 
         if affordable is None:
             own_usd = self._reserve.budget_usd
@@ -246,6 +261,10 @@ class Optimizer:
                 in_job = await job.size(runs_within(JOB_SHARE * left_usd, price_usd))
                 affordable, is_jobs = min(affordable, in_job), in_job < affordable
             await store_runs(run, affordable)
+        warn = self._runner.warnings.add if request.in_process is None else log.warning
+        whose, remedy = ("the job's", "a new job") if is_jobs else ("the", "a new run")
+        if sizes is not None and sizes.fit_to(affordable):
+            warn(f"to fit {whose} budget, the number of demos is limited to {sizes.top}")
         self._sample = sample = sample_for(affordable, passes, whole.scored, whole.test)
         self._test, self._runner.scored = self._test[: sample.test], sample.scored
         if sample.scored < whole.scored:
@@ -254,8 +273,6 @@ class Optimizer:
             self._may_try_larger = self._first_budget_usd is not None and not is_jobs
             if is_jobs:
                 self._job, self._runner.is_replayable, self._reserve.is_replayable = job, True, True
-            whose, remedy = ("the job's", "a new job") if is_jobs else ("the", "a new run")
-            warn = self._runner.warnings.add if request.in_process is None else log.warning
             warn(
                 f"to fit {whose} budget, candidates are scored on {sample.scored} of {whole.scored} examples and "
                 f"tested on {sample.test} of {whole.test}; {remedy} with a larger budget uses more"
@@ -270,30 +287,53 @@ class Optimizer:
 
     async def _search(self, models: Backend | None) -> None:
         await self._fit_to_budget()
+        [start] = await self._try_all({0: Candidate(dict(self._space.base), note="base")})
+        self._require_model_effect()
+        if self._sizes is not None:
+            start = await self._choose_size(self._sizes, start)
+            self._strategy = make_strategy(with_fixed_demos(self._space, start.candidate.state), self._request)
         if isinstance(self._strategy, Gepa):
             context = self._mesh, self._program, self._request, self._runner
             has_budget = self._reserve.budget_usd is not None or self._job is not None
             self._strategy.attach(SideRuns(*context, models, self._require_funds, has_budget))
-        candidates: Sequence[Candidate] = [Candidate(dict(self._space.base), note="base")]
-        while candidates:
-            self._strategy.learn(await self._try_all(dict(enumerate(candidates, len(self.done)))))
-            self._require_model_effect()
-            if len(self.done) >= self._max_trials:
-                break
-            await self._follow_job_budget()
-            proposed: Any = self._strategy.propose()
-            candidates = list(await proposed if inspect.isawaitable(proposed) else proposed)
-            is_affordable = self._may_try_larger and affords_larger(self.done[0], self._first_budget_usd)
-            if self._space.allows_larger and not is_affordable:
-                candidates = [one for one in candidates if one.note != LARGER_SET]
-            candidates = [
-                replace(one, collect=one.collect[: self._sample.taught]) if one.collect else one
-                for one in candidates[: self._max_trials - len(self.done)]
-            ]
+        if self._sizes is None or self._request.has_second_stage:
+            await self._follow(self._strategy, start)
         if self._request.wait_out_outages:  # otherwise the caller sees the failed trials in the result
             self._require_success(self._trials())
             await self._repeat_early_failures()
         await self._signal.check_trials(self._trials(), has_side_runs=isinstance(self._strategy, Gepa))
+
+    async def _choose_size(self, sizes: DemoSizes, base: Trial) -> Trial:
+        """Return the best trial among the sizes and the nearest examples. If costs count, their rules race these."""
+        usual_rule = self._rule
+        if self._request.race and not self._space.compares_cost:
+            self._rule = sizes.rule
+        await self._follow(sizes, base)
+        self._rule = usual_rule
+        await self._try_next(further_candidates(self._space))
+        return best_of(self._trials())
+
+    async def _follow(self, strategy: Strategy, start: Trial) -> None:
+        """Try a strategy's candidates, until it has no more or `max_trials` is reached."""
+        trials = [start]
+        while trials:
+            strategy.learn(trials)
+            if len(self.done) >= self._max_trials:
+                break
+            await self._follow_job_budget()
+            proposed: Any = strategy.propose()
+            trials = await self._try_next(list(await proposed if inspect.isawaitable(proposed) else proposed))
+
+    async def _try_next(self, candidates: Sequence[Candidate]) -> list[Trial]:
+        """Return the trials of those candidates that the budget and `max_trials` allow."""
+        is_affordable = self._may_try_larger and affords_larger(self.done[0], self._first_budget_usd)
+        if self._space.allows_larger and not is_affordable:
+            candidates = [one for one in candidates if one.note != LARGER_SET]
+        candidates = [
+            replace(one, collect=one.collect[: self._sample.taught]) if one.collect else one
+            for one in candidates[: self._max_trials - len(self.done)]
+        ]
+        return await self._try_all(dict(enumerate(candidates, len(self.done)))) if candidates else []
 
     async def _sample_once(self, candidates: Mapping[int, Candidate], own: Mapping[int, BatchedEvaluation]) -> None:
         """Before the first race, raise MeshError if neither the base nor a sample of candidates has a success."""
@@ -343,6 +383,8 @@ class Optimizer:
         """Finish the trials of distinct states. Raises BudgetUsedUp if some remain."""
         if self._reserve.budget_usd is None:  # otherwise the candidates tried before it runs out would all be alike
             candidates = dict(sorted(candidates.items(), key=lambda one: _prompt_prefix(one[1])))
+        elif self._sizes is not None:  # the reserve prices each row like the costliest so far
+            candidates = dict(sorted(candidates.items(), key=lambda one: prompt_size(one[1].state)))
         rule = self._rule if self.done else score_all
         rivals = {best_of(self._trials()).number: self._best_rows} if self._best_rows is not None else {}
         async with self._opened(candidates) as own:

@@ -1,7 +1,7 @@
 """Declares the options of optimizations, as `meshnode.evaluation.options` does for evaluations."""
 
 from collections.abc import Callable, Iterable, Mapping
-from typing import Annotated, Any
+from typing import Annotated, Any, Literal
 
 from meshnode.evaluation.dataset import Examples
 from meshnode.evaluation.metrics import Metric
@@ -13,9 +13,15 @@ from meshnode.evaluation.options import (
     STRINGS,
     AttachedOptions,
     DetachedOptions,
+    Rule,
     RunOptions,
 )
+from meshnode.optimization.ladder import AUTO
 from meshnode.optimization.results import OptimizationProgress
+
+DEMO_COUNT = Rule(
+    lambda given: given == AUTO if isinstance(given, str) else INTEGER.fits(given), "an integer or 'auto'"
+)
 
 
 class OptimizationOptions(RunOptions, total=False):
@@ -29,6 +35,7 @@ class OptimizationOptions(RunOptions, total=False):
         from the demos' half if there is one; 0 for none.
     race: drop candidates that trail, instead of scoring each on every example.
     max_demos: the maximum per candidate; 0 for none. By default 8, and one set of up to 32 is tried too.
+        "auto" chooses their number, from 0 to 64, and the strategy then varies everything else.
     retrieve: also try showing each input its nearest examples. Such a state contains them all.
     instructions: alternatives to choose among.
     variables: the names of shared variables to vary within their rules, or a mapping of each name to its values.
@@ -51,7 +58,7 @@ class OptimizationOptions(RunOptions, total=False):
     test: "Examples | None"
     test_share: Annotated[float, NUMBER]
     race: Annotated[bool, FLAG]
-    max_demos: Annotated[int | None, INTEGER.or_none()]
+    max_demos: Annotated[int | Literal["auto"] | None, DEMO_COUNT.or_none()]
     retrieve: Annotated[bool, FLAG]
     instructions: Annotated[Iterable[str] | None, STRINGS]
     variables: Mapping[str, Any] | Iterable[str] | None

@@ -20,14 +20,16 @@ from meshnode.evaluation.dataset import Examples, read_all
 from meshnode.evaluation.metrics import Metric
 from meshnode.evaluation.options import check_program_and_metric, validated
 from meshnode.evaluation.pinning import PINNED, Pins
+from meshnode.evaluation.racing import shuffled
 from meshnode.evaluation.request import PreparedRun, RunRequest, normalized
 from meshnode.evaluation.state_loading import state_as_object
 from meshnode.mesh import Member, Mesh
-from meshnode.optimization import registry
+from meshnode.optimization import ladder, registry
 from meshnode.optimization.base_state import default_base, on_listed_model, stored_settings
 from meshnode.optimization.data_split import Inputs, find_inputs, take_demos, take_test
 from meshnode.optimization.demo_groups import group_demos
 from meshnode.optimization.demo_kinds import LARGER
+from meshnode.optimization.demo_sizes import DemoSizes
 from meshnode.optimization.finite import MAX_FIELD, WithoutRepeats, size_of
 from meshnode.optimization.held_out import Example, Key, split_off, unseen
 from meshnode.optimization.history import KIND, VERSION
@@ -53,7 +55,9 @@ INPUTS, SEEN = "inputs", "seen_by_base"  # the stored `Inputs`
 ALLOWS_LARGER, FIRST_BUDGET = "larger_set", "first_budget_usd"  # stored, so that a resumed run tries the same kinds
 IGNORES_LABELED = "ignores_labeled_demos"  # stored for the same reason
 SAMPLING_LEVEL = 2  # the protocol level from which a node can take over a run of search version 5
+LADDER_LEVEL = 3  # the one from which it knows max_demos="auto"
 MAX_SCORED = 1000  # of the examples that a search divides by itself; more would add cost, and little precision
+BUILT_IN = RandomSearch, Bootstrap, Beam, Genetic  # a plug-in's states may have any shape
 
 
 class OptimizationRequest(RunRequest, frozen=True, kw_only=True):
@@ -69,6 +73,7 @@ class OptimizationRequest(RunRequest, frozen=True, kw_only=True):
     race: bool = True
     max_demos: int = 8
     is_limit_given: bool = False
+    chooses_size: bool = False
     retrieve: bool = False
     instructions: tuple[str, ...] = ()
     variables: Mapping[str, Any] = {}
@@ -89,6 +94,17 @@ class OptimizationRequest(RunRequest, frozen=True, kw_only=True):
         """The program that replaces the mesh's workers and models, if any."""
         return None
 
+    @property
+    def has_second_stage(self) -> bool:
+        """Whether the strategy has anything to vary once the number of demos has been chosen, on each model."""
+        return bool(self.instructions or self.variables) or self.strategy == "gepa"
+
+    @property
+    def only_chooses_size(self) -> bool:
+        """Whether the ladder's race is the whole search."""
+        compares_more = self.has_second_stage or self.retrieve or self.target is not None or len(self.models) > 1
+        return self.chooses_size and self.race and not compares_more
+
 
 class InProcessRequest(OptimizationRequest, frozen=True, kw_only=True):
     """A request to optimize a program that only this process has."""
@@ -102,7 +118,10 @@ class InProcessRequest(OptimizationRequest, frozen=True, kw_only=True):
 
 
 class PreparedSearch(NamedTuple):
-    """An optimization that is ready to start. max_trials: fewer than requested if the space is that small."""
+    """An optimization that is ready to start. max_trials: fewer than requested if the space is that small.
+
+    sizes: chooses the number of demos, before the strategy starts.
+    """
 
     run: PreparedRun
     space: Space
@@ -111,6 +130,7 @@ class PreparedSearch(NamedTuple):
     max_trials: int
     inputs: Inputs | None = None
     first_budget_usd: float | None = None
+    sizes: DemoSizes | None = None
 
 
 def optimization_request(program: str, options: Mapping[str, Any]) -> OptimizationRequest:
@@ -127,7 +147,10 @@ def optimization_request(program: str, options: Mapping[str, Any]) -> Optimizati
         if fields.get("strategy") != "gepa":
             raise InvalidInput("only the strategy 'gepa' uses a reflection model; choose it, or leave the model out")
         fields["options"] = {**fields.get("options", {}), "reflection_model": reflection_model}
-    if (max_demos := fields.pop("max_demos", None)) is not None:
+    max_demos = fields.pop("max_demos", None)
+    if max_demos == ladder.AUTO:
+        fields |= {"max_demos": ladder.GROUPS, "is_limit_given": True, "chooses_size": True}
+    elif max_demos is not None:
         fields |= {"max_demos": max_demos, "is_limit_given": True}
     request = OptimizationRequest(**fields)
     if request.retrieve and request.max_demos < 1:
@@ -162,26 +185,29 @@ async def prepare(
     (no such model), Unreachable or NoLeader.
     """
     stored = await stored_settings(request.run, request.runs) if isinstance(request.run, str) else None
+    if request.chooses_size and version is not None:
+        _require_ladder(mesh)
     version = _version_for(mesh, version) if stored is None else int(stored.get(VERSION, 1))
     if request.retrieve and not rules_of(version).races_kinds:
         raise InvalidInput("an earlier release started this run, or could take it over; upgrade, or leave out retrieve")
     if request.strategy == "gepa":
         await asyncio.to_thread(require_gepa)
     space, test, inputs = await _build_space(mesh, program, examples, request, pins, version, stored, check_s)
-    strategy = registry.make(request.strategy, space, random.Random(request.seed), request.options)
-    is_built_in = type(strategy) in (RandomSearch, Bootstrap, Beam, Genetic)  # a plug-in's states may have any shape
-    if request.retrieve and not (is_built_in or isinstance(strategy, Gepa)):
-        raise InvalidInput(f"the strategy {request.strategy!r} proposes its own candidates; leave out retrieve")
+    strategy = make_strategy(space, request)
+    is_built_in = type(strategy) in (*BUILT_IN, WithoutRepeats)
+    if (request.retrieve or request.chooses_size) and not (is_built_in or isinstance(strategy, Gepa)):
+        remedy = "leave out retrieve" if request.retrieve else "give max_demos as a number"
+        raise InvalidInput(f"the strategy {request.strategy!r} proposes its own candidates; {remedy}")
     if request.in_process is None:
         with suppress(TimeoutError):
             async with asyncio.timeout(check_s):
                 if isinstance(strategy, Gepa):
                     await check_reflection(mesh, program, space, request, strategy.reflection_model)
                 elif space.rules.checks_candidates and is_built_in and request.max_trials > 1:
-                    await check_candidates(mesh, program, space, request, has_teacher=isinstance(strategy, Bootstrap))
+                    has_teacher = isinstance(strategy, Bootstrap) or space.chooses_size
+                    await check_candidates(mesh, program, space, request, has_teacher=has_teacher)
     max_trials = request.max_trials
-    if space.rules.draws_evenly and is_built_in and (size := size_of(space)) is not None:
-        strategy = _without_repeats(strategy, space, request)
+    if isinstance(strategy, WithoutRepeats) and (size := size_of(space)) is not None:
         if max_trials <= size <= MAX_FIELD and request.run is None:
             log.warning(f"at most {max_trials - 1} of the {size} states are tried; --max-trials {size + 1} tries all")
         max_trials = min(max_trials, size + 1)
@@ -195,7 +221,22 @@ async def prepare(
     if pins and request.pin_variables and request.run is None:
         details[PINNED] = await pins.variables()
     run = PreparedRun(KIND, program, _resume_settings(request, space, test), details)
-    return PreparedSearch(run, space, strategy, test, max_trials, inputs, budget_usd)
+    sizes = None
+    if space.chooses_size:
+        most = max(1, len(space.demos) // 2) if isinstance(strategy, Gepa) else ladder.TOP  # it reflects on the others
+        sizes = DemoSizes(space, random.Random(f"sizes {request.seed}"), min(most, ladder.TOP))
+    return PreparedSearch(run, space, strategy, test, max_trials, inputs, budget_usd, sizes)
+
+
+def make_strategy(space: Space, request: OptimizationRequest) -> Strategy:
+    """Create the request's strategy. A built-in one repeats no state of a finite space. Raises as `registry.make`."""
+    strategy = registry.make(request.strategy, space, random.Random(request.seed), request.options)
+    if not space.rules.draws_evenly or type(strategy) not in BUILT_IN or size_of(space) is None:
+        return strategy
+    rng = random.Random(f"finite {request.seed}")
+    if isinstance(strategy, Beam | Genetic):
+        return WithoutRepeats(space, rng, strategy)
+    return WithoutRepeats(space, rng, batch=request.options.get("batch", MAX_FIELD))
 
 
 async def _build_space(
@@ -248,6 +289,8 @@ async def _build_space(
         scored, training, test = _divide(scored, training, test, needs_train, request, inputs, pool, rules)
     else:
         scored, training, test = _divide_by_rows(scored, training, test, needs_train, request, rules.holds_out)
+    if request.only_chooses_size:
+        scored = [scored[index] for index in sorted(shuffled(len(scored), request.seed)[: ladder.SCORED_EXAMPLES])]
     has_groups = rules.draws_evenly and max_demos > 0 and bool(training)
     # GEPA needs examples to reflect on that are not demos.
     allows_larger = rules.races_kinds and not request.is_limit_given and not (reflects and len(training) < 2 * LARGER)
@@ -272,6 +315,7 @@ async def _build_space(
         retrieves_by=inputs.names if inputs and request.retrieve else (),
         allows_larger=allows_larger if stored is None else ALLOWS_LARGER in stored,
         shows_labeled=not is_ignored,
+        chooses_size=request.chooses_size and has_groups,
     )
     if not space.axes and not reflects:
         raise InvalidInput(
@@ -299,8 +343,20 @@ async def _describe(
 def _version_for(mesh: Mesh, newest: int | None) -> int:
     if newest is None:
         return SEARCH_VERSION
-    nodes = [one for one in mesh.members() if one.role == "node" and one.state != "left"]
-    return min([newest, *map(_newest_version_of, nodes)])
+    return min([newest, *map(_newest_version_of, _nodes_of(mesh))])
+
+
+def _require_ladder(mesh: Mesh) -> None:
+    older = sorted(one.name for one in _nodes_of(mesh) if one.protocol_level < LADDER_LEVEL)
+    if older:
+        raise InvalidInput(
+            f"{older[0]} could take this run over, but its release cannot choose the number of demos; upgrade it, or "
+            "run the optimization attached"
+        )
+
+
+def _nodes_of(mesh: Mesh) -> list[Member]:
+    return [one for one in mesh.members() if one.role == "node" and one.state != "left"]
 
 
 def _newest_version_of(node: Member) -> int:
@@ -336,6 +392,8 @@ def _divide(
     if is_halved:
         share = (0.5 - request.test_share) / (1 - request.test_share)  # of what the test has left
         count = max(request.max_demos, round(share * (len(examples) - len(test)))) if test else half
+        if request.chooses_size:
+            count = max(count, ladder.top_size(len(examples) - len(test)))
         count = max(count - len(shown), len(pool) - MAX_SCORED if rules.samples else 0)
         pool, train = take_demos(pool, inputs, count, request.seed)
         train += shown
@@ -384,13 +442,6 @@ def _require_two(examples: Sequence[Example]) -> None:
         raise InvalidInput("one example can't be both a demo and scored; give more examples, or a separate train set")
 
 
-def _without_repeats(strategy: Strategy, space: Space, request: OptimizationRequest) -> Strategy:
-    rng = random.Random(f"finite {request.seed}")
-    if isinstance(strategy, Beam | Genetic):
-        return WithoutRepeats(space, rng, strategy)
-    return WithoutRepeats(space, rng, batch=request.options.get("batch", MAX_FIELD))
-
-
 def _as_tuple(given: Any) -> tuple[str, ...]:
     return (given,) if isinstance(given, str) else tuple(given or ())
 
@@ -429,7 +480,7 @@ def _resume_settings(request: OptimizationRequest, space: Space, test: Sequence[
         "metric": metric if isinstance(metric, str) else getattr(metric, "__qualname__", "metric"),
         "seed": request.seed,
         "threshold": 1.0 if request.threshold is None and not space.rules.any_scale else request.threshold,
-        "max_demos": space.max_demos,
+        "max_demos": ladder.AUTO if request.chooses_size else space.max_demos,
         "instructions": list(space.instructions),
         "variables": {name: msgspec.to_builtins(domain) for name, domain in space.variables.items()},
         "base": digest(space.base),

@@ -65,7 +65,8 @@ class OptimizationResult(msgspec.Struct, frozen=True, kw_only=True):
     warnings: those of its trials' `EvaluationResult`s.
     target, meets_target: the option, and whether the state reached it, confirmed by the test examples if any.
     trade_offs: score against cost, the cheapest first; only with a target or several models.
-    kinds: the same for each kind of demos, if the nearest examples or a larger set were tried.
+    kinds: the same for each kind of demos, if the nearest examples or a larger set were tried. With
+        `max_demos="auto"`, each size is a kind, such as "16 demos".
     """
 
     state: dict[str, Any]

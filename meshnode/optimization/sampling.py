@@ -25,6 +25,7 @@ UNLIMITED = 1e12
 PRICED_EXAMPLES = 4
 MIN_SAMPLED = 32  # examples; with fewer, a sample would save less than the pricing costs
 RACE_PASSES, FULL_PASSES = 4, 16  # the candidates that a budget should score in full, with a race and without
+LADDER_PASSES = 2  # the longest list, and all shorter ones together
 JOB_SHARE = 0.85  # of what is left of a job's budget; an optimization that used it up would be stopped
 FEW_EXAMPLES, FEW_SHARE = 64, 0.6  # so many examples may take this share of a budget: fewer cannot rank candidates
 

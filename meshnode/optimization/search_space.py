@@ -60,6 +60,7 @@ class Space:
     retrieves_by: the fields by which a candidate finds its nearest examples; empty for no such candidate.
     allows_larger: one candidate may exceed `max_demos`, which the user has not set.
     shows_labeled: False if only a teacher's demos reach the program's prompts, as with ReAct.
+    chooses_size: the number of demos is chosen first. `max_demos` then only limits the nearest examples.
     """
 
     base: State = field(default_factory=dict)
@@ -75,6 +76,7 @@ class Space:
     retrieves_by: Sequence[str] = ()
     allows_larger: bool = False
     shows_labeled: bool = True
+    chooses_size: bool = False
 
     @property
     def rules(self) -> SearchRules:

@@ -9,7 +9,8 @@ import msgspec
 
 from meshnode.evaluation.intervals import MeanInterval
 from meshnode.optimization.demo_kinds import KINDS, LARGER_SET, NEAREST_EXAMPLES, kind_of
-from meshnode.optimization.search_space import Space, Trial, best_of
+from meshnode.optimization.demo_sizes import size_name
+from meshnode.optimization.search_space import Space, Trial, best_of, prompt_size
 from meshnode.programs.nearest_demos import demo_count
 from meshnode.programs.state_validation import MODEL
 
@@ -49,6 +50,9 @@ def trade_offs(trials: Sequence[Trial], best: Trial | None = None) -> list[Trade
 def best_of_each_kind(trials: Sequence[Trial], best: Trial, space: Space) -> dict[str, TradeOff]:
     """Return the trial of each kind of demos that got furthest; none if only fixed sets were tried."""
     scored = sorted((one for one in trials if one.is_scored), key=lambda one: (one is best, one.examples, one.mean))
+    if space.chooses_size:
+        by_size = sorted({prompt_size(one.candidate.state): one for one in scored}.items())
+        return {NEAREST_EXAMPLES if retrieves else size_name(size): _point(one) for (size, retrieves), one in by_size}
     found = {kind_of(one.candidate.state, space): one for one in scored}
     if not any(one.candidate.note in (NEAREST_EXAMPLES, LARGER_SET) for one in trials):
         return {}

@@ -9,6 +9,7 @@ import click
 
 from meshnode.cli.common.dataset_options import columns_option, data_argument, metric_option, precheck_files
 from meshnode.cli.common.file_options import FILE, read_object
+from meshnode.cli.common.integer_or_word import IntegerOrWord
 from meshnode.cli.common.options import budget_option, json_option, pairs_of, runs_option
 from meshnode.cli.common.output import reserve_stdout
 from meshnode.cli.connection.flags import APP_HELP, app_options, check_app_flags, mesh_options
@@ -67,9 +68,9 @@ if TYPE_CHECKING:
 @click.option(
     "--demos",
     "max_demos",
-    metavar="N",
-    type=click.IntRange(0),
-    help="The maximum demos per candidate [8, and one set of up to 32].",
+    metavar="N|auto",
+    type=IntegerOrWord(0, "auto"),
+    help="The maximum demos per candidate, or auto to choose their number, up to 64 [8, and one set of up to 32].",
 )
 @click.option(
     "--retrieve", is_flag=True, help="Also try showing each input its nearest examples, which the state then contains."

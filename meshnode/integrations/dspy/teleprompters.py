@@ -7,7 +7,7 @@ import contextvars
 from collections.abc import Callable, Coroutine, Iterable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import closing
-from typing import Any, TypeVar
+from typing import Any, Literal, TypeVar
 
 import dspy
 import structlog
@@ -53,6 +53,7 @@ class Optimize(Teleprompter):
         In a job, that also holds for what is left of the job's budget.
     max_trials: the number of candidates, including the base.
     max_demos: for each predictor; 0 for none. By default 8, and one set of up to 32 is tried too.
+        "auto" chooses their number, from 0 to 64, instead of searching among sets.
     retrieve: also try showing each input its nearest examples. If that wins, the result wraps the module, which is its
         attribute `program`, and its file is read by `meshnode.dspy.load`.
     num_threads: by default DSPy's, or the mesh's slots for a program from `mesh.remote`. seed: of all random choices.
@@ -67,7 +68,7 @@ class Optimize(Teleprompter):
         reflection_lm: Any = None,
         budget_usd: float | None = None,
         max_trials: int = 20,
-        max_demos: int | None = None,
+        max_demos: int | Literal["auto"] | None = None,
         retrieve: bool = False,
         num_threads: int | None = None,
         seed: int = 0,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import re
 import signal
 from pathlib import Path
 from typing import Any
@@ -45,6 +46,16 @@ def write(path: Path, **more: Any) -> Path:
     rows = [{"n": n * 7 % 40, "answer": f"tens {n * 7 % 40 // 10}", **more} for n in range(40)]
     path.write_text("".join(json.dumps(row) + "\n" for row in rows))
     return path
+
+
+async def test_it_chooses_the_number_of_demos_and_shows_each_size(meshnode: CommandLine, data: Path) -> None:
+    store = f"file://{meshnode.directory}/runs"
+    command = ("optimize", "nearest", str(data), "--metric", "exact", "--app", "own:app", "--runs", store)
+    outcome = await meshnode.run(*command, "--demos", "auto", "--test-share", "0")
+    assert outcome.code == 0, outcome.err
+    kinds = outcome.out.partition("each kind of demos")[2]
+    assert re.findall(r"(\w+) demos +\d", kinds) == ["no", "4", "20"]
+    assert "not a valid integer or 'auto'" in (await meshnode.run(*command, "--demos", "many")).err
 
 
 async def test_it_optimizes_in_this_process_and_the_run_can_be_shown(meshnode: CommandLine, data: Path) -> None:

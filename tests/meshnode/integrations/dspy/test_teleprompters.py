@@ -255,6 +255,38 @@ def test_labeled_demos_that_no_prompt_would_show_are_not_tried(router):
     assert [one["note"] for one in optimizer.compile(Indirect(), trainset=data).report.trials] == ["base", "teacher"]
 
 
+def test_it_chooses_the_number_of_demos_with_requests_that_a_job_can_replay(router, tmp_path):
+    sent = []
+    for threads in (1, 16):
+        router.bodies.clear()
+        optimizer = Optimize(routed, max_demos="auto", num_threads=threads)
+        best = optimizer.compile(dspy.Predict("ticket -> team"), trainset=tickets(0, 160))
+        sent.append(Counter(json.dumps(body["messages"]) for body in router.bodies))
+    assert sent[0] == sent[1]
+    assert re.search(r"\n64 demos +100.00 on \d+ scoring examples; .* per 1,000 calls", str(best.report))
+    best.save(tmp_path / "best.json")
+    (plain := dspy.Predict("ticket -> team")).load(tmp_path / "best.json")
+    assert (len(plain.demos), best.report.score) == (len(best.demos), 100)
+    assert 4 <= len(best.demos) <= 16
+
+
+def test_a_teacher_writes_the_list_if_no_prompt_would_show_labeled_demos(router):
+    data = [dspy.Example(ticket=one.ticket, desk=one.team).with_inputs("ticket") for one in tickets(0, 60)]
+    optimizer = Optimize(lambda example, prediction: example.desk == prediction.desk, max_demos="auto")
+    with dspy.context(lm=router.lm("gpt-4o")):
+        _, teacher, longest, *_ = optimizer.compile(Indirect(), trainset=data).report.trials
+    assert longest["demos"] == teacher["collected"] > 16
+    assert max(len(body["messages"]) for body in router.bodies) == 2 + 2 * longest["demos"]
+    assert optimizer.compile(Indirect(), trainset=data[:10]).step.demos == [], "it solves none"
+
+
+def test_reflections_follow_the_choice_of_the_number_of_demos(router):
+    optimizer = Optimize(routed, max_demos="auto", reflection_lm=router.lm("writer"), max_trials=3)
+    best = optimizer.compile(dspy.Predict("ticket -> team"), **DATA | {"trainset": tickets(0, 4)})
+    assert [one["note"] for one in best.report.trials] == ["base", "2 demos", "reflected"]
+    assert (len(best.demos), best.report.score) == (2, 100)
+
+
 @pytest.mark.parametrize(("writer", "most"), [(None, 300), ("writer", 400)])
 def test_a_metric_that_is_always_0_stops_the_search_with_the_scripts_own_example(router, writer, most):
     scores = []

@@ -1,0 +1,119 @@
+"""The first stage of a search with `max_demos="auto"`, which makes trials of the sizes of the `ladder`.
+
+    base -> teacher, if labeled demos are ignored -> the usual sizes -> smaller ones, below a size that always fails
+
+The search's own strategy then varies everything else, with the demos that have won.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
+from typing import Any
+
+from meshnode.core.text.counts import counted
+from meshnode.core.text.json_text import to_json
+from meshnode.evaluation.racing import FIRST_BATCH, Entrant, Step
+from meshnode.optimization import ladder
+from meshnode.optimization.demo_kinds import NO_DEMOS
+from meshnode.optimization.mutation import bases_by_model
+from meshnode.optimization.search_space import Candidate, Space, State, Trial
+from meshnode.programs.nearest_demos import demo_count
+from meshnode.programs.state_validation import MODEL
+
+MIN_AFFORDABLE = 64  # runs of the base and the whole list; fewer leave too little for the shorter lists and the test
+
+
+class DemoSizes:
+    """A `Strategy` that proposes prefixes of one list, on each model. most: the limit of that list's length."""
+
+    def __init__(self, space: Space, rng: random.Random, most: int) -> None:
+        assert space.groups is not None, "the list is taken from the groups"
+        self._space = space
+        self._rng = rng
+        self._indexes = ladder.longest_list(space.groups.by_rank()[:most], lambda at: _size_bytes(space.demos[at]))
+        self._trials: list[Trial] = []
+        self._sizes: dict[int, int] = {} if demo_count(space.base) else {0: 0}  # by trial
+        self._proposals = self._in_rounds()
+
+    @property
+    def top(self) -> int:
+        """The length of the list, or the number of examples that the teacher gets for it."""
+        return len(self._indexes)
+
+    def fit_to(self, affordable: float) -> bool:
+        """Shorten the list if a budget covers too few runs of it, and return whether it was shortened."""
+        before = self.top
+        self._indexes = self._indexes[: max(1, int(before * affordable / MIN_AFFORDABLE))]
+        return self.top < before
+
+    def usual_candidates(self, demos: Sequence[Mapping[str, Any]] | None = None) -> list[Candidate]:
+        """Return those that are scored if none fails, the longest first. demos: by default, the labeled list."""
+        if demos is None:
+            demos = [self._space.demos[index] for index in self._indexes]
+        bases = bases_by_model(self._space)
+        candidates = (_prefix(base, demos, size) for size in ladder.usual_sizes(len(demos)) for base in bases)
+        return [one for one in candidates if one.state != self._space.base]
+
+    def propose(self) -> Sequence[Candidate]:
+        """Return the next round."""
+        candidates = next(self._proposals, [])
+        self._sizes |= {number: demo_count(one.state) for number, one in enumerate(candidates, len(self._trials))}
+        return candidates
+
+    def learn(self, trials: Sequence[Trial]) -> None:
+        """Record the trials."""
+        self._trials += trials
+
+    def rule(self, entrants: Mapping[int, Entrant], examples: int) -> Step:
+        """Apply `step_down`; a `Rule`. A base with demos of its own takes no part.
+
+        Each size sees one batch, so that it has a score. The winner sees every example, as the base has.
+        """
+        if not (own := {number: one for number, one in entrants.items() if number in self._sizes}):
+            return Step({})
+        if not all(one.scores for one in own.values()):
+            return Step(dict.fromkeys(own, FIRST_BATCH))
+        step = ladder.step_down(own, min(examples, ladder.SCORED_EXAMPLES), self._sizes.__getitem__)
+        return Step(dict.fromkeys(step.wanted, examples), step.dropped) if len(step.wanted) == 1 else step
+
+    def _in_rounds(self) -> Iterator[list[Candidate]]:
+        demos = [self._space.demos[index] for index in self._indexes]
+        if not self._space.shows_labeled:
+            yield [Candidate(dict(self._space.base), note="teacher", collect=tuple(self._indexes))]
+            demos = ladder.longest_list(self._trials[-1].demos, _size_bytes)
+        demos = ladder.shuffled_rungs(demos, self._rng)
+        candidates = self.usual_candidates(demos)
+        while candidates:
+            yield candidates
+            candidates = self._below_failures(self._trials[-len(candidates) :], demos)
+
+    def _below_failures(self, trials: Sequence[Trial], demos: Sequence[Mapping[str, Any]]) -> list[Candidate]:
+        """Return, for each model, the size below the smallest that failed on every example, unless that was tried."""
+        failed = (one.candidate.state for one in trials if one.failed == one.examples)
+        candidates = []
+        for state in {one.get(MODEL): one for one in failed}.values():
+            size = next((one for one in ladder.sizes_for(len(demos)) if one < demo_count(state)), 0)
+            if size not in ladder.RUNGS:
+                candidates.append(_prefix(state, demos, size))
+        return candidates
+
+
+def with_fixed_demos(space: Space, state: State) -> Space:
+    """Return the space that is left to search from a state whose demos are final."""
+    return replace(space, base=state, max_demos=0, groups=None, chooses_size=False)
+
+
+def size_name(count: int) -> str:
+    """Return the note of a candidate with so many demos, which is also its key in the result's `kinds`."""
+    return counted(count, "demo") if count else NO_DEMOS
+
+
+def _prefix(base: State, demos: Sequence[Mapping[str, Any]], size: int) -> Candidate:
+    changes = {"demos": [dict(demo) for demo in demos[:size]]} if size or demo_count(base) else {}
+    return Candidate({**base, **changes}, note=size_name(size))
+
+
+def _size_bytes(demo: Mapping[str, Any]) -> int:
+    return len(to_json(dict(demo)))
