@@ -26,6 +26,7 @@ def write_selection(found: dict[str, Any], out: Path) -> Path | None:
     if all(content.get(name, value) == value for name, value in state.items()):
         content |= state
     about = {"hosts": found.get("hosts", {}), "held_out": found.get("held_out"), "inputs": found.get("inputs", [])}
+    about["sizes"] = found.get("sizes", [])
     about["has_dspy_file"] = needs_dspy_file(out, content, state)
     if base := found.get("base"):
         about |= {"base": base, "models": {name: one["lm"] for name, one in predictors_in(state).items() if one["lm"]}}
@@ -43,26 +44,25 @@ def read_selection(file: Path) -> Selection:
     from meshnode.core.decode_errors import UNDECODABLE
     from meshnode.evaluation.state_loading import SELECTION
     from meshnode.optimization.demos import of_proof
+    from meshnode.optimization.demos.result import TriedSize
+    from meshnode.optimization.results import HeldOut
 
-    class About(msgspec.Struct):
-        hosts: dict[str, str] = {}
-        inputs: list[str] = []
-        has_dspy_file: bool = False
-
+    kinds = {"hosts": dict[str, str], "inputs": list[str], "held_out": HeldOut | None, "sizes": list[TriedSize]}
     try:
         data = file.read_bytes().removeprefix(codecs.BOM_UTF8)
         proof, content = msgspec.json.decode(data, type=Proof), msgspec.json.decode(data)
-        about = msgspec.convert(msgspec.convert(content.get("metadata", {}), dict).get(SELECTION, {}), About)
+        about = msgspec.convert(msgspec.convert(content.get("metadata", {}), dict).get(SELECTION, {}), dict)
+        unsigned = {name: msgspec.convert(about[name], kind) for name, kind in kinds.items() if name in about}
     except UNDECODABLE as error:
         raise InvalidInput(f"{file} is not a proof: {error}; a selection by one node alone has none") from None
     chosen = of_proof(proof)
     if content.get("demos", chosen.demos) != chosen.demos or not _has_demos(content, chosen):
         raise InvalidInput(f"the demos in {file} differ from those that its proof selects")
-    if about.has_dspy_file and (second := dspy_file(file)).exists():
+    if about.get("has_dspy_file") and (second := dspy_file(file)).exists():
         state = read_object(second, "the file for DSPy", InvalidInput)
         if not _has_demos(state, chosen):
             raise InvalidInput(f"the demos in {second} differ from those that the proof in {file} selects")
-    return msgspec.structs.replace(chosen, hosts=about.hosts, inputs=about.inputs)
+    return msgspec.structs.replace(chosen, **unsigned)
 
 
 def _has_demos(state: dict[str, Any], chosen: Selection) -> bool:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import sys
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
@@ -13,9 +13,12 @@ from meshnode.cli.common.output import print_json, print_line, print_pairs, prin
 from meshnode.cli.optimize.report import held_out_pairs
 from meshnode.cli.optimize.result_file import print_loading
 from meshnode.cli.optimize.selection_file import write_selection
+from meshnode.core.text.counts import counted
+from meshnode.core.text.money import amount
 from meshnode.core.text.terminal_escaping import visible
 from meshnode.errors import MeshError
 
+FIRST_DEMOS = 3  # listed after a selection; `demos show` lists all
 MAX_DEMO_CHARS = 400  # in the table; --json and the file have whole demos
 
 
@@ -52,16 +55,19 @@ def round_view(program: str) -> Iterator[Callable[[dict[str, Any]], None]]:
 
 
 def report_selection(found: dict[str, Any], out: Path | None, *, as_json: bool) -> None:
-    """Write the demos and their proof to `out`, and print them with their warnings. Raises MeshError without demos."""
+    """Write the demos and their proof to `out`, and print the result. Raises MeshError if the search found nothing."""
+    has_result = bool(found["demos"]) or _chose_no_demos(found)
     loadable = None
+    written = None
     try:
-        if out is not None and found["demos"]:
+        if out is not None and has_result:
             loadable = write_selection(found, out)
+            written = out
     finally:  # a file that cannot be written must not lose the result
-        print_selection(found, as_json=as_json)
+        print_selection(found, as_json=as_json, is_brief=True, file=written)
     if warning := found.get("warning"):
         print_status(f"warning: {warning}")
-    if not found["demos"]:
+    if not has_result:
         raise MeshError("no demo was selected; give more examples, or raise --deadline")
     if found["proof"] is None:
         print_status(f"warning: NOT AGREED BY THE MESH; one node selected these demos, because {found['reason']}")
@@ -71,48 +77,107 @@ def report_selection(found: dict[str, Any], out: Path | None, *, as_json: bool) 
         print_loading(out, loadable, found["dspy_state"], found.get("base", {}))
 
 
-def print_selection(found: dict[str, Any], *, as_json: bool) -> None:
-    """Print a `Selection`, given as its JSON."""
+def print_selection(found: dict[str, Any], *, as_json: bool, is_brief: bool = False, file: Path | None = None) -> None:
+    """Print a `Selection`, given as its JSON. is_brief: list only the first demos. file: where all of them are."""
     from meshnode.cli.runs.rows import format_spend
-    from meshnode.optimization.dspy_state import for_display
 
-    if (tested := found.get("held_out")) and tested["difference"] < 0:
+    print_verdict = print_status if as_json else print_line
+    tested = found.get("held_out")
+    if _chose_no_demos(found):
+        print_verdict("No demos were selected: in the search, the program did at least as well without them.")
+    elif tested and tested["difference"] < 0:
         doubt = " That may be chance." if tested["difference_interval"][1] >= 0 else ""
-        (print_status if as_json else print_line)(
+        print_verdict(
             f"The program scores better without demos: {tested['base_score']:.2f}, against {tested['score']:.2f} with "
             f"them, on {tested['examples']} held-out examples.{doubt}"
         )
     if as_json:
         print_json(found)
         return
+    search_score = 100 * found["scores"][0] if found["scores"] and not found.get("sizes") else None
+    scores = selection_score_pairs(tested, len(found["demos"]), search_score)
+    if not (tested or found.get("run")):  # a bare proof does not say whether it was measured
+        del scores["improvement"]
+    print_pairs(scores)
+    print_sizes(found.get("sizes", ()), len(found["demos"]))
+    _print_demos(found, FIRST_DEMOS if is_brief else len(found["demos"]), file)
+    pairs = {
+        "decided": found["decided"],
+        "digest": found["digest"],
+        "tolerance": describe_tolerance(found),
+        "reason": found["reason"],
+        "validators": found["proof"] and _host_names(found, found["proof"]["validators"]),
+        "spent": found.get("spent") and format_spend(found["spent"]),
+        "run": found.get("run"),
+    }
+    print_pairs({name: value for name, value in pairs.items() if value})
 
-    def names(node_ids: Iterable[str]) -> str:
-        return ", ".join(found.get("hosts", {}).get(one, one[:12]) for one in node_ids)
 
-    pairs = {"decided": found["decided"], "digest": found["digest"]}
-    if tolerance := found.get("fault_tolerance"):
-        pairs["tolerance"] = tolerance + (
-            "; tolerating a dishonest node needs four nodes" if "crash" in tolerance else ""
-        )
-    if found["reason"]:
-        pairs["reason"] = found["reason"]
-    if found["proof"] is not None:
-        pairs["validators"] = names(found["proof"]["validators"])
-    if found.get("held_out"):
-        pairs |= held_out_pairs(found["held_out"], 1, "{:.2f} without demos")
-    elif found.get("run"):
+def selection_score_pairs(tested: dict[str, Any] | None, demos: int | None, search: float | None) -> dict[str, object]:
+    """Return the held-out score, the gain and, if it is given, the score of the search, for `print_pairs`."""
+    pairs = held_out_pairs(tested, 1, "{:.2f} without demos")
+    if not tested:
         pairs["improvement"] = "not measured; a held-out score needs 40 examples, and a --test-share above 0"
-    pairs |= {"spent": format_spend(found["spent"])} if found.get("spent") else {}
-    print_pairs(pairs | ({"run": found["run"]} if found.get("run") else {}))
+    elif demos == 0:
+        pairs["improvement"] = "none; this is the program without demos"
+    return pairs | ({} if search is None else {"search score": f"{search:.2f}, which is optimistic"})
+
+
+def print_sizes(sizes: Iterable[Mapping[str, Any]], chosen: int | None) -> None:
+    """Print each `TriedSize`, given as its JSON, and mark the one with so many demos."""
+    rows = [
+        (
+            one["demos"],
+            f"{one['score']:.2f}",
+            one["examples"],
+            "-" if one["prompt_tokens"] is None else f"{one['prompt_tokens']:,}",
+            "-" if one["usd_per_1000"] is None else amount(one["usd_per_1000"]),
+            "chosen" if one["demos"] == chosen else "",
+        )
+        for one in sizes
+    ]
+    if rows:
+        print_line("")
+        columns = ("#demos", "#search score", "#examples", "#prompt tokens", "#USD per 1,000 calls", "")
+        print_table(columns, rows, title="sizes tried; the chosen one's search score is optimistic")
+
+
+def describe_tolerance(found: Mapping[str, Any]) -> str:
+    """Say how many lying nodes the scores of a `Selection`, given as its JSON, were checked against. "" if local."""
+    if not (kind := found.get("fault_tolerance")):
+        return ""
+    most = (len(found["proof"]["validators"]) - 1) // 3
+    tolerated = found.get("tolerated")
+    if tolerated is None:  # earlier releases check against as many as the vote tolerates
+        tolerated = 0 if kind == "crash-tolerant" else most
+    text = f"{kind}; scores checked against {counted(tolerated, 'lying node')}"
+    return text if most else f"{text}, since tolerating one needs four nodes"
+
+
+def _chose_no_demos(found: Mapping[str, Any]) -> bool:
+    return not found["demos"] and any(one["demos"] == 0 for one in found.get("sizes", ()))
+
+
+def _print_demos(found: Mapping[str, Any], most: int, file: Path | None) -> None:
+    from meshnode.optimization.dspy_state import for_display
+
     # Earlier releases name the inputs only in the traces of a DSPy program, whose steps have a predictor.
     steps = (step for trace in found["traces"] for step in trace if "predictor" in step)
     inputs = found.get("inputs") or [name for step in steps for name in step.get("inputs", ())]
-    demos = [for_display(demo, inputs) for demo in found["demos"]]
-    rows = zip(found["scores"], found["proposers"], found["traces"], demos, strict=True)
-    print_table(
-        ("#score", "by", "#steps", "demo"),
-        ((f"{100 * score:.2f}", names(by), str(len(trace)), _excerpt(demo)) for score, by, trace, demo in rows),
-    )
+    rows = [
+        (_host_names(found, by), len(trace), _excerpt(for_display(demo, inputs)))
+        for by, trace, demo in zip(found["proposers"], found["traces"], found["demos"][:most], strict=False)
+    ]
+    if rows:
+        print_table(("by", "#steps", "demo"), rows)
+    if more := len(found["demos"]) - len(rows):
+        command = f"meshnode runs show {found['run']} --json" if found.get("run") else "--json"
+        print_line(f"and {counted(more, 'more demo')}; see {file or f'`{command}`'}")
+        print_line("")
+
+
+def _host_names(found: Mapping[str, Any], node_ids: Iterable[str]) -> str:
+    return ", ".join(found.get("hosts", {}).get(one, one[:12]) for one in node_ids)
 
 
 def _excerpt(demo: dict[str, Any]) -> str:

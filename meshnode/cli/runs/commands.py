@@ -20,6 +20,7 @@ from meshnode.cli.connection.http_client import post
 from meshnode.cli.connection.mesh_connection import MeshConnection
 from meshnode.cli.jobs.sweeps import get_sweep, print_sweep
 from meshnode.cli.optimize.report import held_out_pairs, print_trials
+from meshnode.cli.optimize.selection_report import print_sizes, selection_score_pairs
 from meshnode.cli.runs import control as run_control
 from meshnode.cli.runs.lookup import NotOneRun, broken_uploads, detached_statuses, load_run, newest_runs
 from meshnode.cli.runs.rescore import rescore
@@ -301,6 +302,11 @@ def _print(
         shown["score"] = f"{summary['score']:g}, from {source}"
     if latency := summary.get("latency_s"):
         shown["latency"] = f"median {latency['median']:g} s, p95 {latency['p95']:g} s"
+    tested = held_out_pairs(summary["held_out"], summary["best"]) if "held_out" in summary else {}
+    if run.kind == "selection" and "score" in summary:
+        search = None if tested else summary["score"]
+        tested = selection_score_pairs(summary.get("held_out"), summary.get("demos"), search)
+        shown = {name: value for name, value in shown.items() if name not in ("score", "best")}
     settings = {
         "state given" if name == "state" else name: value  # a digest; the label "state" shows the run's status
         for name, value in run.settings.items()
@@ -318,12 +324,14 @@ def _print(
             **({"pinned": "variables"} if PINNED in run.settings else {}),
             **{label: brief(text) for label, text in labeled(conditions or {}).items()},
             **({"mixed": "; ".join(changes)} if (changes := summary.get("mixed") or mixed(conditions or {})) else {}),
-            **(held_out_pairs(summary["held_out"], summary["best"]) if "held_out" in summary else {}),
+            **tested,
             **shown,
             **receipt_pairs(summary.get("receipt", {})),
             **({"spent": format_spend(summary["spent"])} if "spent" in summary else {}),
         }
     )
+    if run.kind == "selection":
+        print_sizes(summary.get("sizes", ()), summary.get("demos"))
     if models:
         rows = (
             (
