@@ -61,6 +61,14 @@ class DemoGroups:
         """Return all indices: the first of each group, then the second, and so on."""
         return [index for rank in zip_longest(*self.groups) for index in rank if index is not None]
 
+    def labels_first(self) -> list[int]:
+        """Return `by_rank`, with the first demo of each label in front. A label may have several groups."""
+        ranked = self.by_rank()
+        if (label := label_field([self.demos[index] for index in ranked])) is None:
+            return ranked
+        first = set({str(self.demos[index][label]): index for index in reversed(ranked)}.values())
+        return sorted(ranked, key=lambda index: index not in first)
+
     def preferring(self, better: Mapping[int, Example], count: int) -> DemoGroups:
         """Return groups of these replacements, by index. Other groups stay only as far as `count` demos need them."""
         replaced = [kept for group in self.groups if (kept := [index for index in group if index in better])]

@@ -32,7 +32,7 @@ class DemoSizes:
         assert space.groups is not None, "the list is taken from the groups"
         self._space = space
         self._rng = rng
-        self._indexes = ladder.longest_list(space.groups.by_rank()[:most], lambda at: _size_bytes(space.demos[at]))
+        self._indexes = ladder.longest_list(space.groups.labels_first()[:most], lambda at: _size_bytes(space.demos[at]))
         self._trials: list[Trial] = []
         self._sizes: dict[int, int] = {} if demo_count(space.base) else {0: 0}  # by trial
         self._proposals = self._in_rounds()
