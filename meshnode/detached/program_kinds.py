@@ -26,6 +26,7 @@ from meshnode.detached.placement import Placement
 from meshnode.detached.run_kind import PreparedSubmission, RunKind, Submission
 from meshnode.errors import InvalidInput, UnknownMethod, Unreachable
 from meshnode.evaluation import request as evaluation
+from meshnode.evaluation.budget_check import warming_up
 from meshnode.evaluation.coordinator import Settings
 from meshnode.evaluation.dataset import Examples, read_all
 from meshnode.evaluation.metrics.results import Metrics, as_list
@@ -169,9 +170,10 @@ async def _prepare_selection(engine: Engine, submission: Submission) -> Prepared
             f"{older[0].name} could not take over a detached selection with {newer}; upgrade it, or run attached"
         )
     stored = _encode(options | {"state": request.state, "weights": to_builtins(request.weights)})
-    await _check_program(submission, request.metric, request.state or b'{"demos":[]}', request.tags)
-    examples = await _as_stored(submission.examples)
-    prepared = await selection.prepare(mesh, program, examples, request)
+    async with warming_up(mesh, program, request.tags):  # every one of them will validate
+        await _check_program(submission, request.metric, request.state or b'{"demos":[]}', request.tags)
+        examples = await _as_stored(submission.examples)
+        prepared = await selection.prepare(mesh, program, examples, request)
     pinned = {PINNED: await Pins(mesh, engine.variables).variables()}
     return PreparedSubmission(prepared, stored, examples, request.budget_usd, total=100, settings=pinned)
 

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping
+import contextlib
+from collections.abc import AsyncIterator, Mapping
 from typing import Any
 
 import structlog
@@ -31,6 +32,18 @@ async def inspect_program(
     nodes = {(one.release, one.app): one.node_id for one in members if can_run(one, program, tags)}
     asked = list(nodes.values()) or ([mesh.me.node_id] if len(members) == 1 else [])
     return await asyncio.gather(*(_inspect_at(mesh, node_id, program, state) for node_id in asked))
+
+
+@contextlib.asynccontextmanager
+async def warming_up(mesh: Mesh, program: str, tags: Mapping[str, str]) -> AsyncIterator[None]:
+    """Have every node start its worker for a program during the block, so that they do not start one after another."""
+    nodes = [one.node_id for one in mesh.members() if can_run(one, program, tags)]
+    building = asyncio.gather(*(_inspect_at(mesh, node_id, program, None) for node_id in nodes))
+    try:
+        yield
+    finally:
+        building.cancel()  # a worker that has begun to start goes on
+        await asyncio.gather(building, return_exceptions=True)
 
 
 async def budget_gaps(mesh: Mesh, program: str, tags: Mapping[str, str]) -> list[str]:
