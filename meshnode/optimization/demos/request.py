@@ -51,6 +51,7 @@ from meshnode.optimization.demos.round_spec import (
     DemoCount,
     Tolerance,
 )
+from meshnode.optimization.options import DEMO_COUNT
 from meshnode.optimization.request import INPUTS, examples_digest
 from meshnode.programs.adapters import Predictor
 from meshnode.programs.state_validation import split_model
@@ -63,7 +64,6 @@ COLUMNS = "columns"  # in a run's settings: the program's name for each column i
 INSPECTION_PART = 0.1  # of a deadline, at most
 MIN_PER_LABEL = 3  # examples, on average; rarer values are more likely free answers than labels
 
-_K = Rule(lambda given: given == ladder.AUTO or INTEGER.fits(given), 'an integer, or "auto"')
 _TOLERATE = Rule(
     lambda given: given in (None, "max") or (type(given) is int and 0 <= given < 2**63), 'an integer from 0, or "max"'
 )
@@ -102,7 +102,7 @@ class SelectOptions(RemoteSelectOptions, total=False):
 
 
 class _Arguments(_CommonOptions, total=False):
-    k: Annotated[DemoCount, _K]
+    k: Annotated[DemoCount, DEMO_COUNT]
     metric: Annotated[str, Rule(lambda given: isinstance(given, str), "the name of a metric of the app")]
     weights: Weights | None
     deadline_s: Annotated[float | None, SECONDS.or_none()]

@@ -162,8 +162,8 @@ class SharedScoring:
         """Make a validator's runs, and report those that end soon or were handed over. Raises MeshError."""
         calls = self._runner.calls(self._merged, request.runs)
         takers = self._runner.evaluations.takers
-        # The taker of an earlier round may not be in this one.
-        orphans = [call for call in calls if takers.get(call.key, self._me) not in self._round.validators]
+        # The taker of an earlier round may not be in this one, or this one may not hand runs over.
+        orphans = [call for call in calls if call.key in takers and takers[call.key] not in self._spec.slots]
         required = set(request.required)
         self._runner.queue.add([*orphans, *(call for at, call in enumerate(calls) if at in required)], is_required=True)
         outcomes = await self._runner.outcomes(calls, POLL_S)
@@ -287,7 +287,8 @@ class SharedScoring:
         """Offer a validator this node's spare slots, and return whether it has handed runs over."""
         queue = self._runner.queue
         calls = dict(zip(runs, self._runner.calls(self._merged, runs), strict=True))
-        offered = [run for run in runs if not queue.has(calls[run])]
+        takers = self._runner.evaluations.takers
+        offered = [run for run in runs if not queue.has(calls[run]) and calls[run].key not in takers]
         request = TakeRuns(self._spec.round_id, offered, queue.spare_slots)
         try:
             given = set(await self._mesh.request(peer, request, timeout_s=POLL_S)) if offered else set()
