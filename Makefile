@@ -113,6 +113,7 @@ SEEDED += tests/simulation/live/test_protocol.py
 SEEDED += tests/simulation/controllers/test_week.py
 SEEDED += tests/simulation/bft/test_simulation.py
 SEEDED += tests/simulation/bft/test_selection.py
+SEEDED += tests/simulation/bft/test_tolerance.py
 SEEDED += tests/simulation/ledger/test_limits.py
 SEEDED += tests/simulation/ledger/test_liveness.py
 SEEDED += tests/simulation/ledger/test_run_accounts.py

@@ -25,8 +25,9 @@ def write_project(folder):
     (folder / "train.jsonl").write_text("".join(json.dumps(one) + "\n" for one in app.examples(40)))
 
 
-def test_a_shipped_selection_pauses_at_its_budget_and_survives_its_coordinator(machines, vendor):
-    first, *others = machines
+def start_hosts(machines, vendor):
+    """Start three voters with a model, and return the first, which has the project."""
+    first = machines[0]
     flags = "--accept-apps --provider openai --workers 1"
     for one in machines:
         one.environment |= {"OPENAI_API_KEY": "made-up", "OPENAI_BASE_URL": vendor}
@@ -34,6 +35,12 @@ def test_a_shipped_selection_pauses_at_its_budget_and_survives_its_coordinator(m
     wait_until(lambda: have_voters([one.json("status") for one in machines], 3), "three voters")
     write_project(first.home)
     (first.home / ".gitignore").write_text(".*\nrun\n")
+    return first
+
+
+def test_a_shipped_selection_pauses_at_its_budget_and_survives_its_coordinator(machines, vendor):
+    first = start_hosts(machines, vendor)
+    others = machines[1:]
     first("demos select paid train.jsonl -k 4 --app colors:app --detach --name pick --budget-usd 0.02")
     paused = wait_until(lambda: (now := first.json("runs status pick"))["status"] == "paused" and now, "the pause")
     assert 0.01 < paused["spent_usd"] <= 0.02
@@ -90,6 +97,45 @@ def test_a_round_finishes_beside_the_previous_release_whichever_node_opens_it(tm
             assert (chosen["decided"], chosen["proof"]["format"], len(chosen["proof"]["validators"])) == ("mesh", 2, 3)
             assert len(chosen["demos"]) == 4
             assert name == "n0" or "earlier release" in chosen["warning"]
+
+
+def test_a_mesh_with_release_0_7_selects_by_that_releases_rules_or_without_its_node(tmp_path):
+    write_project(tmp_path)
+    with closing(Mesh(tmp_path)) as mesh:
+        start(mesh, ["38d8a14", "today", "today", "today"])
+
+        def select(code, options):
+            line = f"-m meshnode demos select color train.jsonl --out demos.json --json {options}"
+            chosen = json.loads(mesh.run(code, *line.split(), stdout=subprocess.PIPE).communicate()[0])
+            assert mesh.run("38d8a14", "-m", "meshnode", "demos", "verify", "demos.json").wait() == 0
+            return chosen
+
+        theirs = select("38d8a14", "-k 5 --node n0")
+        ours = select("today", "-k 5 --tolerate 0 --node n1")
+        assert (ours["digest"], ours["tolerated"], len(ours["proof"]["validators"])) == (theirs["digest"], 1, 4)
+        assert "each run was paid 2 times" in ours["warning"]
+        auto = select("today", "-k auto --tolerate 0 --node n1")
+        assert (auto["sizes"][0]["demos"], auto["tolerated"], len(auto["proof"]["validators"])) == (15, 0, 3)
+
+
+def test_the_number_of_demos_is_fitted_to_a_budget_and_survives_a_pause(machines, vendor):
+    first = start_hosts(machines, vendor)
+    (first.home / "train.jsonl").write_text("".join(json.dumps(one) + "\n" for one in app.examples(160)))
+    select = "demos select paid train.jsonl -k auto --app colors:app"
+    whole = first.json(f"{select} --budget-usd 5")
+    largest = whole["sizes"][0]
+    assert (largest["demos"], largest["prompt_tokens"]) == (64, 400)  # the vendor bills every request alike
+    assert largest["usd_per_1000"] == pytest.approx(1000 * whole["spent"]["usd"] / whole["spent"]["calls"])
+
+    budget_usd = whole["spent"]["usd"]
+    smaller = first.json(f"{select} --random-seed 1 --budget-usd {budget_usd:.4f}")
+    assert (smaller["decided"], smaller["spent"]["usd"] < budget_usd) == ("mesh", True)
+    assert "to fit the budget" in smaller["warning"]
+
+    first(f"{select} --random-seed 2 --detach --name pick --budget-usd 0.012")
+    wait_until(lambda: first.json("runs status pick")["status"] == "paused", "the pause")
+    first("runs resume pick --budget-usd 5")
+    assert first.json("runs wait pick")["held_out"]["established"]
 
 
 def test_long_examples_are_selected_without_a_vote_until_release_0_5_is_upgraded(tmp_path):

@@ -40,11 +40,13 @@ class HashModel(Model):
         super().__init__()
         self.prompts = []
 
+    def is_right(self, prompt, topic):
+        return zlib.crc32(prompt.encode()) % 3 if demos_in(prompt) == 3 else topic != "parcel"
+
     def answer(self, body):
         self.prompts.append(prompt := json.dumps(body["messages"]))
         topic = re.findall(r"My (\w+)", prompt)[-1]
-        is_right = zlib.crc32(prompt.encode()) % 3 if demos_in(prompt) == 3 else topic != "parcel"
-        desk = f"{topic} desk" if is_right else "unknown"
+        desk = f"{topic} desk" if self.is_right(prompt, topic) else "unknown"
         values = {
             "answer": desk,
             "found": f"<item><topic>{topic}</topic><desks><item>{desk}</item></desks></item>",
@@ -54,6 +56,13 @@ class HashModel(Model):
         text = "\n".join(f"<{name}>\n{values.get(name, f'About the {topic}.')}\n</{name}>" for name in names)
         choice = {"index": 0, "message": {"role": "assistant", "content": text}, "finish_reason": "stop"}
         return {"id": "x", "object": "chat.completion", "created": 0, "model": "mock", "choices": [choice]}
+
+
+class LearningModel(HashModel):
+    """It is right on half of each topic's questions, and on all if a demo has the topic's desk."""
+
+    def is_right(self, prompt, topic):
+        return f"{topic} desk" in prompt or int(re.findall(r"My \w+ (\d+)", prompt)[-1]) // len(TOPICS) % 2
 
 
 def demos_in(prompt):
@@ -68,7 +77,8 @@ def rows_for(name):
         yield row | ({"document": "Условия обслуживания. " * 500} if name == "predict" else {})
 
 
-def test_programs_of_every_shape_score_in_plain_dspy_what_was_reported(tmp_path, monkeypatch):
+@pytest.mark.parametrize(("k", "kind"), [("3", HashModel), ("auto", LearningModel)])
+def test_programs_of_every_shape_score_in_plain_dspy_what_was_reported(tmp_path, monkeypatch, k, kind):
     shutil.copy(Path(__file__).with_name("plain_dspy_programs.py"), tmp_path / "programs.py")
     (tmp_path / "colors.py").write_text(APP)
     monkeypatch.setenv("MESHNODE_RUNTIME_DIR", str(tmp_path / "run"))
@@ -78,19 +88,22 @@ def test_programs_of_every_shape_score_in_plain_dspy_what_was_reported(tmp_path,
         assert done.returncode == code, done.stderr
         return done
 
-    files, reported = {}, {}
-    with closing(HashModel()) as model, closing(Mesh(tmp_path)) as mesh:
+    files, reported, counts = {}, {}, {}
+    with closing(kind()) as model, closing(Mesh(tmp_path)) as mesh:
         monkeypatch.setenv("MOCK_URL", model.base)
         start(mesh, ["today"] * 2)
         for name in ("predict", "thinks", "two", "react", "typed"):
             rows = list(rows_for(name))
             header = str.title if name == "thinks" else str
             (tmp_path / "data.json").write_text(json.dumps([{header(key): row[key] for key in row} for row in rows]))
-            options = "-k 3 --metric same --test-share 0.45 --json --node n0"
+            options = f"-k {k} --metric same --test-share 0.45 --json --node n0"
             done = command(f"demos select {name} data.json --out {name}.json {options}")
             chosen = json.loads(done.stdout)
-            assert (chosen["decided"], len(chosen["demos"])) == ("mesh", 3), done.stderr
-            assert any(chosen["traces"]), "runs became demos"
+            counts[name] = len(chosen["demos"])
+            assert chosen["decided"] == "mesh", done.stderr
+            assert counts[name] == 3 if k == "3" else counts[name] > 0, done.stderr
+            needs_teacher = k == "3" or name not in ("predict", "typed")
+            assert any(chosen["traces"]) == needs_teacher, "runs became demos"
             assert "only" not in chosen["warning"]
             files[name] = re.search(r'program\.load\("(.+)"\)', done.stderr)[1]
             reported[name] = chosen["held_out"]["score"]
@@ -102,11 +115,11 @@ def test_programs_of_every_shape_score_in_plain_dspy_what_was_reported(tmp_path,
         script = [sys.executable, "programs.py", json.dumps(files)]
         assert json.loads(subprocess.check_output(script, cwd=tmp_path)) == reported
         assert set(model.prompts) <= scored
-        assert set(map(demos_in, model.prompts)) == {3}
+        assert set(map(demos_in, model.prompts)) == set(counts.values())
 
         for name, file in files.items():
             assert "runs version 1" in command(f"promote {name} {name}.json --node n0").stdout
-            assert "holds: 3 demos" in command(f"demos verify {name}.json").stdout
+            assert f"holds: {counts[name]} demos" in command(f"demos verify {name}.json").stdout
             before, _, after = (tmp_path / file).read_text().rpartition('"My ')  # in the demos that DSPy loads
             (tmp_path / file).write_text(f'{before}"Your {after}')
             assert "differ from those" in command(f"demos verify {name}.json", code=1).stderr

@@ -2,16 +2,17 @@
 
 import math
 
+import msgspec
 import pytest
 from msgspec.structs import replace
 
 from consensus.machines.composite import Machine
 from consensus.machines.rounds import Show
-from consensus.selection.agreement import check_proof
+from consensus.selection.agreement import check_proof, read
 from consensus.selection.ranking import Ranked, Ranking, winner
 from consensus.selection.scores import Reveal
-from tests.simulation.bft.ranking_world import RankingWorld
-from tests.simulation.bft.selection_world import SelectionWorld
+from tests.simulation.bft.ranking_world import BoundedWorld, RankingWorld
+from tests.simulation.bft.selection_world import SelectionWorld, run_selection
 
 
 @pytest.mark.parametrize(
@@ -51,11 +52,24 @@ def test_a_ranked_round_rejects_a_score_vector():
     assert "format" in world.leader_copy.check(Show(world.round_id, Reveal(world.honest[0], b"", (), b""))).message
 
 
-def test_a_snapshot_has_ranked_rounds_only_for_a_release_that_knows_them():
-    rounds = [RankingWorld(0).state, replace(SelectionWorld(1).state, opened=2)]
+def test_the_number_of_tolerated_liars_cannot_be_changed_in_a_proof():
+    world = run_selection(0, kind=BoundedWorld)
+    decision = next(core.decision for name, core in world.cores.items() if name in world.honest and core.decision)
+    proof = replace(world.state, value=decision.value, certificate=decision.certificate).proof()
+    check_proof(proof, world.keys.verify)
+    agreement = read(proof.value, 4)
+    raised = msgspec.msgpack.encode(replace(agreement, rules=replace(agreement.rules, liars=1)))
+    for forged in (replace(proof, format=3), replace(proof, value=raised)):
+        with pytest.raises(ValueError, match=r"cannot decode|does not prove"):
+            check_proof(forged, world.keys.verify)
+
+
+@pytest.mark.parametrize(("kind", "since"), [(RankingWorld, 5), (BoundedWorld, 8)])
+def test_a_snapshot_has_newer_rounds_only_for_a_release_that_knows_them(kind, since):
+    rounds = [kind(0).state, replace(SelectionWorld(1).state, opened=2)]
     machine, current, earlier = Machine(), Machine(), Machine()
-    machine.format = 5
+    machine.format = since
     machine.rounds.restore(rounds)
     current.restore(machine.snapshot())
-    earlier.restore(machine.snapshot(reads=4))
+    earlier.restore(machine.snapshot(reads=since - 1))
     assert (list(current.rounds), list(earlier.rounds)) == (rounds, rounds[1:])

@@ -16,7 +16,7 @@ from meshnode.recovery import Reason
 from tests.meshnode.evaluation.mesh import as_mesh
 from tests.meshnode.optimization.demos import app
 from tests.meshnode.optimization.demos.test_sequence_search import GROUPS, MERGED
-from tests.meshnode.optimization.demos.test_shared_scoring import World
+from tests.meshnode.optimization.demos.world import World
 from tests.meshnode.optimization.nearest import Program, examples, mesh_with
 
 STRATEGIES = ["random", "bootstrap", "beam", "genetic"]
@@ -89,9 +89,9 @@ async def test_0_is_a_success_if_the_target_is_negative():
 
 
 class Unsolvable(World):
-    async def work(self, task, caller):
-        reply = await super().work(task, caller)
-        return TaskReply(reply.prediction, 0.0, seconds=self.run_s)
+    async def work(self, *given):
+        reply = await super().work(*given)
+        return TaskReply(reply.prediction, 0.0, seconds=reply.seconds)
 
 
 @pytest.mark.parametrize(("nodes", "copies"), [(1, 1), (3, 1), (4, 2)])

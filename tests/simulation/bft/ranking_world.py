@@ -4,10 +4,12 @@ In half of the seeds their runs are not repeatable, so that their searches diver
 """
 
 import random
+from functools import partial
 
 import msgspec
 
-from consensus.machines.rounds import OpenRankedRound, ShowRanking
+from consensus.machines.rounds import OpenBoundedRound, OpenRankedRound, ShowRanking
+from consensus.selection.agreement import BoundedRules
 from consensus.selection.choice import Chooser
 from consensus.selection.ranking import MAX_SCORE, Ranked, Ranking
 from consensus.selection.scores import SCALE
@@ -63,3 +65,10 @@ class RankingWorld(SelectionWorld):
         if self.seed % 2 and positions != next(iter(given[0])):
             return ["the honest validators agreed on another winner"]
         return []
+
+
+class BoundedWorld(RankingWorld):
+    """Its scores are checked against fewer liars. The vote must still tolerate f of them."""
+
+    opening = OpenBoundedRound
+    ruling = staticmethod(partial(BoundedRules, liars=0))

@@ -35,13 +35,14 @@ class SelectionWorld(World):
     """A selection round. `log` is the final command log; `replicas` holds each validator's current state."""
 
     opening, showing = OpenRound, Show
+    ruling = Rules
 
     log: list[Command] = field(default_factory=list)
     refused: list[str] = field(default_factory=list)
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        self.rules = Rules("qa", self.rng.choice((1, 3, 5, 8)), Weights(diversity=self.rng.choice((0, 100, 900))))
+        self.rules = self.ruling("qa", self.rng.choice((1, 3, 5, 8)), Weights(diversity=self.rng.choice((0, 100, 900))))
         self.leader_copy = Rounds(self.keys.verify)
         self.round_id = f"round {self.seed}"
         self._append(self.opening(self.round_id, "mesh", dict(self.round.validators), self.rules))

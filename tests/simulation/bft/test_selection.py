@@ -14,7 +14,7 @@ import consensus.selection.agreement as agreement
 import consensus.selection.choice as choice
 import consensus.selection.scores as scores
 from consensus.selection.choice import Weights
-from tests.simulation.bft.ranking_world import RankingWorld
+from tests.simulation.bft.ranking_world import BoundedWorld, RankingWorld
 from tests.simulation.bft.selection_world import STYLES, SelectionWorld, run_selection
 
 SEEDS = int(os.environ.get("SEEDS", "20"))
@@ -24,7 +24,7 @@ ENOUGH_TO_CATCH = 100
 
 
 @pytest.mark.parametrize("first", range(FIRST_SEED, FIRST_SEED + SEEDS, CHUNK))
-@pytest.mark.parametrize("kind", [RankingWorld, SelectionWorld])
+@pytest.mark.parametrize("kind", [RankingWorld, BoundedWorld, SelectionWorld])
 def test_honest_validators_agree_and_scores_stay_in_the_honest_range(first: int, kind) -> None:
     for seed in range(first, min(first + CHUNK, FIRST_SEED + SEEDS)):
         world = run_selection(seed, kind=kind)

@@ -64,6 +64,16 @@ def test_fewer_runs_are_made_if_fewer_are_wanted(mesh: meshnode.BlockingMesh, mo
     assert request_counts[1] < request_counts[0] / 2
 
 
+@pytest.mark.slow
+def test_the_optimizer_can_choose_the_number_of_demos(mesh: meshnode.BlockingMesh, model: Model) -> None:
+    del model
+    compiled = mesh.DemoConsensus(metric="same", k="auto").compile(mesh.remote("qa"), trainset=TRAIN)
+    chosen = compiled.demo_selection
+    assert chosen.decided == "mesh"
+    assert len(chosen.sizes) > 1
+    assert [len(demos) for demos in demos_of(compiled).values()] == [len(chosen.demos)]
+
+
 @pytest.mark.usefixtures("four")
 @pytest.mark.slow
 def test_a_compiled_program_carries_the_demos_that_the_mesh_agreed_on(

@@ -174,8 +174,13 @@ async def test_demos_are_chosen_over_http(nodes: Nodes) -> None:
 
     status, found = await asyncio.to_thread(post, {"program": "color", "train": examples(12), "k": 2, "deadline_s": 10})
     assert (status, found["decided"], len(found["demos"])) == (200, "local", 2)
-    status, _ = await asyncio.to_thread(post, {"program": "color"})
-    assert status == 400
+    status, found = await asyncio.to_thread(
+        post, {"program": "color", "train": examples(12), "k": "auto", "tolerate": "max"}
+    )
+    assert (status, len(found["demos"]) in [one["demos"] for one in found["sizes"]]) == (200, True)
+    for wrong in ({}, {"train": examples(12), "k": "all"}, {"train": examples(12), "tolerate": -1}):
+        status, _ = await asyncio.to_thread(post, {"program": "color", **wrong})
+        assert status == 400
 
 
 async def test_a_single_node_selects_locally(nodes: Nodes) -> None:

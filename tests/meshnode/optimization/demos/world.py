@@ -62,6 +62,7 @@ class World:
         self.scoring_runs = Counter()
         self.on_run = lambda: None
         self.phase = ""
+        self.began = {}  # the time of each phase
         self.seconds = 0.0
         self.busy_s = 0.0
         self.loop = InlineLoop()
@@ -94,6 +95,7 @@ class World:
 
         def report(progress):
             self.phase = progress.phase
+            self.began.setdefault(progress.phase, self.loop.time())
 
         async def select():
             started = self.loop.time()
