@@ -13,7 +13,7 @@ from meshnode.optimization.demos import RoundProgress
 from meshnode.testing import Cluster
 
 PROGRAM = "module_of"
-MODULES = 4  # few enough that 8 demos cover them
+MODULES = 4
 
 
 async def run(cluster: Cluster, laptop: meshnode.Node, report: Report) -> None:
@@ -46,7 +46,7 @@ async def _select_demos(laptop: meshnode.Node, report: Report) -> None:
     modules = sorted({example["answer"] for example in train})[:MODULES]
     train = [example for example in train if example["answer"] in modules][:100]
     unsubscribe = laptop.mesh.subscribe(RoundProgress, report.round_phases())
-    chosen = await laptop.demos.select(PROGRAM, train, k=8, runs=150)
+    chosen = await laptop.demos.select(PROGRAM, train, k="auto")
     unsubscribe()
     if chosen.proof is None:
         raise Failed(f"the nodes did not agree on demos: {chosen.reason}")

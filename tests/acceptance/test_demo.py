@@ -35,7 +35,7 @@ def test_demo_survives_a_killed_coordinator_and_cleans_up(written: Path, place: 
     out = " ".join(ran.stdout.split())
     assert ran.returncode == 0, ran.stdout + ran.stderr
     assert re.search(r"got SIGKILL node-\d leads after \S+ s, and temperature is still 0.2", out)
-    assert re.search(r"the nodes agreed on 8 of \d+ examples; [23] of 3 signed", out)
+    assert re.search(r"the nodes agreed on [1-9]\d* of \d+ examples; [23] of 3 signed", out)
     for channel in ("inference", "coordination", "telemetry", "real_time"):
         assert re.search(rf"{channel} \D+ [1-9]", out)
     assert re.search(r"node-\d got SIGKILL after \d+ examples; it coordinated the run", out)

@@ -9,11 +9,16 @@ Two or three nodes hold the same round with f = 0, which tolerates crashes only.
     selection_run     the stored run, fallback and test      coordinator        opens and supervises rounds
     participation     joins other nodes' rounds              validator          propose, score, commit, reveal, vote
     round_data        sources of demos and the scoring set   sequence_search    races sequences of candidates
-    program_runner    generates and scores candidates        round_evaluations  runs the program as evaluations do
+    program_runner    generates and scores candidates        size_search        chooses the number of demos
+    run_queue         queues a node's scoring runs           round_evaluations  runs the program as evaluations do
 
     messages          the requests between nodes
     shared_scoring    divides the scoring runs among the validators
+    pace              finds the validators that are too slow or too small for a task
+    scoring_runs      a run, and the ranking that follows from the outcomes
+    tried_sizes       the score and the cost of each number of demos
     estimate          the number of runs
+    sizing            fits a selection to its budget
     provenance        checks candidates against the training set
     trace             serializes the run that produced a candidate
     journal           write-ahead log of signed messages, for resuming after a restart
@@ -31,13 +36,13 @@ from consensus.selection.choice import Weights
 from meshnode.optimization.demos.messages import SelectDemos, SelectionUpdate
 from meshnode.optimization.demos.progress import RoundProgress
 from meshnode.optimization.demos.request import SelectOptions
-from meshnode.optimization.demos.result import Selection, of_proof
+from meshnode.optimization.demos.result import Selection, TriedSize, of_proof
 from meshnode.optimization.demos.select import Demos
 
 # The names in earlier releases.
 Choose = SelectDemos
 Told = SelectionUpdate
 
-__all__ = ["Demos", "RoundProgress", "SelectOptions", "Selection", "Weights", "of_proof"]
+__all__ = ["Demos", "RoundProgress", "SelectOptions", "Selection", "TriedSize", "Weights", "of_proof"]
 # Released, and kept only for compatibility.
 __all__ += ["Choose", "SelectDemos", "SelectionUpdate", "Told"]
