@@ -11,12 +11,15 @@ import shutil
 import sqlite3
 import subprocess
 import sys
+import sysconfig
+import venv
 from contextlib import closing
 from pathlib import Path
 
 HERE = Path(__file__).parent
 POSTGRES = os.environ.get("MESHNODE_TEST_POSTGRES", "")
 MODEL_KEY = "made-up-key-for-compatibility-tests"
+PYTHON = ".venv/bin/python"  # in a release's code; see `install`
 
 
 def main(release):
@@ -25,10 +28,11 @@ def main(release):
     shutil.rmtree(into, ignore_errors=True)
     into.mkdir(parents=True)
     code = code_of(release)
+    install(code)
     (into / "app.py").write_text((HERE / "app.py").read_text())
     environment = {**os.environ, "PYTHONPATH": str(code), "MESHNODE_CONFIG_FILE": ""}
     for command in (["-m", "meshnode", "keygen", "--out", "mesh.key"], [__file__, "--within"]):
-        subprocess.run([sys.executable, *command], env=environment, check=True, cwd=into)
+        subprocess.run([code / PYTHON, *command], env=environment, check=True, cwd=into)
     record_surface(release)
     (into / "runs.sql").write_text(dumped(POSTGRES))
     if (code / "meshnode" / "detached").is_dir():
@@ -37,6 +41,8 @@ def main(release):
         write_twice("jobs", into, code, environment)
     if (code / "meshnode" / "shipping" / "sealing.py").is_file():
         write_twice("scripts", into, code, environment)
+    if (code / "consensus" / "machines" / "run_accounts.py").is_file():  # the others cover PostgreSQL's tables
+        write_kind("results", into / "results-sqlite", "sqlite:///runs.db", code, environment)
     (into / "app.py").unlink()
     shutil.rmtree(into / "__pycache__", ignore_errors=True)
     for lock in into.rglob("lock"):
@@ -46,18 +52,33 @@ def main(release):
             database.execute("UPDATE life SET boot = 'another boot'")
 
 
+def install(code):
+    """Give the release an environment. A job ignores PYTHONPATH, so it would import and name this checkout."""
+    venv.create(code / ".venv", symlinks=True)
+    [site] = code.glob(".venv/lib/*/site-packages")
+    for package in Path(sysconfig.get_path("purelib")).iterdir():
+        if package.suffix != ".pth":
+            (site / package.name).symlink_to(package)
+    (site / "meshnode.pth").write_text(f"{code}\n")
+    (code / ".venv/bin/uv").symlink_to(Path(sys.executable).with_name("uv"))
+
+
 def write_twice(kind, into, code, environment):
     """Write the data of `KIND_store.py` twice: with its runs in SQLite, and in PostgreSQL."""
     subprocess.run(["psql", "-qc", f"CREATE DATABASE {kind}", POSTGRES], check=True)
+    url = POSTGRES.replace("/postgres?", f"/{kind}?")
+    write_kind(kind, into / f"{kind}-sqlite", "sqlite:///runs.db", code, environment)
+    write_kind(kind, into / f"{kind}-postgres", url, code, environment)
+    (into / f"{kind}-postgres" / "runs.sql").write_text(dumped(url))
+
+
+def write_kind(kind, folder, url, code, environment):
+    """Write the data of `KIND_store.py` into a new folder, with its runs in the store at this URL."""
     for name in ("app.py", f"{kind}_store.py"):  # so that stored tracebacks do not name this checkout
         shutil.copy(HERE / name, code)
-    for backend, url in (("sqlite", "sqlite:///runs.db"), ("postgres", POSTGRES.replace("/postgres?", f"/{kind}?"))):
-        folder = into / f"{kind}-{backend}"
-        folder.mkdir()
-        settings = {"MESHNODE_RUNS": url, "WRITING_STORE": "1"}
-        subprocess.run([sys.executable, code / f"{kind}_store.py"], env=environment | settings, check=True, cwd=folder)
-        if backend == "postgres":
-            (folder / "runs.sql").write_text(dumped(url))
+    folder.mkdir()
+    settings = {"MESHNODE_RUNS": url, "WRITING_STORE": "1"}
+    subprocess.run([code / PYTHON, code / f"{kind}_store.py"], env=environment | settings, check=True, cwd=folder)
 
 
 def record_surface(release):
