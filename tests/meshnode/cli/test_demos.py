@@ -24,7 +24,8 @@ ALONE = {
 
 @pytest.fixture(autouse=True)
 def four_nodes(monkeypatch):
-    monkeypatch.setattr("meshnode.cli.optimize.demos.get", lambda *_: [{"name": "qa", "nodes": list("abcd")}])
+    responses = {"/programs": [{"name": "qa", "nodes": list("abcd")}], "/members?releases": []}
+    monkeypatch.setattr("meshnode.cli.optimize.demos.get", lambda _node, path: responses[path])
 
 
 def test_a_dry_run_only_estimates(tmp_path):
@@ -68,10 +69,11 @@ def test_a_better_score_without_demos_comes_first_on_one_scale_with_host_names(t
     result = ALONE | {"scores": [0.75], "hosts": {"a": "host-a"}, "held_out": tested}
     (data := tmp_path / "dev.jsonl").write_text('{"question": "abc", "answer": "ABC"}\n')
     monkeypatch.setattr("meshnode.cli.optimize.demos.post_for_lines", lambda *_, **__: [{"result": result}])
-    first, *_, last = CliRunner().invoke(select, ["qa", str(data)]).stdout.strip().splitlines()
+    first, *others = CliRunner().invoke(select, ["qa", str(data)]).stdout.strip().splitlines()
     assert first.startswith("The program scores better without demos: 70.00, against 60.00")
     assert first.endswith("That may be chance.")
-    assert last.split()[:2] == ["75.00", "host-a"]
+    assert others[2] == "search score    75.00, which is optimistic"
+    assert [line.split()[0] for line in others if "abc" in line] == ["host-a"]
 
 
 @pytest.mark.parametrize(("out", "loaded"), [("demos.json", "demos.json"), ("demos.txt", "demos.dspy.json")])

@@ -1,0 +1,138 @@
+"""The output and the file of a demo selection: scores, sizes, the first demos and the tolerance."""
+
+import json
+import re
+from contextlib import closing
+
+import dspy
+import msgspec
+import pytest
+from click.testing import CliRunner
+
+from meshnode.cli.optimize import promote as promotion
+from meshnode.cli.optimize.demos import demos
+from meshnode.cli.optimize.selection_file import read_selection, write_selection
+from meshnode.cli.optimize.selection_report import describe_tolerance, report_selection
+from meshnode.cli.runs.commands import runs
+from meshnode.errors import MeshError
+from meshnode.evaluation.state_loading import state_as_object
+from meshnode.storage import open_runs
+from tests.compatibility.releases import HERE
+
+TESTED = {
+    "examples": 40,
+    "score": 72.5,
+    "interval": [57.0, 84.0],
+    "base_score": 42.5,
+    "difference": 30.0,
+    "difference_interval": [12.0, 48.0],
+    "established": True,
+}
+SIZES = [
+    {"demos": 64, "score": 93.75, "examples": 48, "prompt_tokens": 2950, "usd_per_1000": 0.45},
+    {"demos": 16, "score": 95.83, "examples": 48, "prompt_tokens": 773, "usd_per_1000": 0.12},
+    {"demos": 4, "score": 62.5, "examples": 16, "prompt_tokens": None, "usd_per_1000": None},
+]
+ROWS = ["64 93.75 48 2,950 0.45", "16 95.83 48 773 0.12 chosen", "4 62.50 16 - -"]
+SUMMARY = {"score": 72.5, "best": 1, "decided": "mesh", "held_out": TESTED, "sizes": SIZES, "demos": 16, "tolerated": 1}
+
+
+def selection(count, **fields):
+    """Return the JSON of a local selection with so many demos."""
+    found = {"decided": "local", "digest": "d1", "reason": "it is alone", "proof": None, "run": "r1"}
+    found["demos"] = [{"question": f"case {number}"} for number in range(count)]
+    return found | {"scores": [0.9583] * count, "proposers": [["a"]] * count, "traces": [[]] * count} | fields
+
+
+def lines_of(text):
+    return [" ".join(line.split()) for line in text.splitlines() if re.search(r"\w", line)]
+
+
+@pytest.mark.parametrize(("out", "where"), [("demos.json", "demos.json"), (None, "`meshnode runs show r1 --json`")])
+def test_the_held_out_score_leads_and_the_sizes_and_the_first_demos_follow(tmp_path, capsys, out, where):
+    report_selection(selection(16, held_out=TESTED, sizes=SIZES), out and tmp_path / out, as_json=False)
+    assert lines_of(capsys.readouterr().out.replace(f"{tmp_path}/", "")) == [
+        "held-out score 72.50 (95 % interval 57.00 to 84.00; 40 test examples)",
+        "improvement +30.00 over 42.50 without demos (95 % interval +12.00 to +48.00); established",
+        "sizes tried; the chosen one's search score is optimistic",
+        "demos search score examples prompt tokens USD per 1,000 calls",
+        *ROWS,
+        "by steps demo",
+        *(f'a 0 {{"question": "case {number}"}}' for number in range(3)),
+        f"and 13 more demos; see {where}",
+        "decided local",
+        "digest d1",
+        "reason it is alone",
+        "run r1",
+    ]
+
+
+def test_no_demos_are_a_result_that_loads_and_can_be_promoted(tmp_path, capsys, monkeypatch):
+    program = dspy.Predict("question -> answer")
+    tested = TESTED | {"base_score": 72.5, "difference": 0.0, "difference_interval": [0, 0], "established": False}
+    found = selection(0, held_out=tested, sizes=[SIZES[1] | {"demos": 0}], dspy_state=program.dump_state())
+    found["dspy_state"]["metadata"] = {"dependency_versions": dspy.utils.saving.get_dependency_versions()}
+    out = tmp_path / "demos.json"
+    report_selection(found, out, as_json=False)
+    first, score, gain, *others = lines_of(capsys.readouterr().out)
+    assert first.startswith("No demos were selected")
+    assert score.startswith("held-out score 72.50")
+    assert gain == "improvement none; this is the program without demos"
+    assert "0 95.83 48 773 0.12 chosen" in others
+
+    program.demos = [dspy.Example(question="earlier")]
+    program.load(out)
+    assert (program.demos, state_as_object(out)) == ([], {"demos": []})
+    monkeypatch.setattr(promotion, "post", lambda *_, **__: {})
+    assert CliRunner().invoke(promotion.promote, ["qa", str(out), "--json"]).exit_code == 0
+
+
+@pytest.mark.parametrize("sizes", [[], SIZES])
+def test_an_empty_result_that_was_not_chosen_is_an_error(tmp_path, sizes):
+    with pytest.raises(MeshError, match="no demo was selected"):
+        report_selection(selection(0, sizes=sizes), tmp_path / "demos.json", as_json=False)
+    assert list(tmp_path.iterdir()) == []
+
+
+@pytest.mark.parametrize(
+    ("nodes", "kind", "tolerated", "text"),
+    [
+        (3, "crash-tolerant", 0, "0 lying nodes, since tolerating one needs four nodes"),
+        (4, "crash-tolerant", 0, "0 lying nodes"),
+        (10, "byzantine-tolerant", 1, "1 lying node"),
+        (10, "byzantine-tolerant", None, "3 lying nodes"),
+        (10, "crash-tolerant", None, "0 lying nodes"),
+    ],
+)
+def test_the_tolerance_is_exact_also_for_an_earlier_release(nodes, kind, tolerated, text):
+    found = {"fault_tolerance": kind, "proof": {"validators": dict.fromkeys(range(nodes))}}
+    found |= {} if tolerated is None else {"tolerated": tolerated}
+    assert describe_tolerance(found) == f"{kind}; scores checked against {text}"
+
+
+def test_a_file_holds_the_sizes_and_the_held_out_score(tmp_path):
+    proven = read_selection(HERE / "stored/38d8a14/results-sqlite/selected.json")
+    found = json.loads(msgspec.json.encode(proven)) | {"held_out": TESTED, "sizes": SIZES}
+    write_selection(found, tmp_path / "demos.json")
+    shown, verified = (CliRunner().invoke(demos, [one, str(tmp_path / "demos.json")]) for one in ("show", "verify"))
+    assert shown.stdout.startswith("held-out score  72.50")
+    assert ROWS[0] in lines_of(shown.stdout)
+    assert "the proof covers neither" in shown.stderr
+    assert "scores checked against 0 lying nodes" in verified.stdout
+
+
+@pytest.mark.parametrize(
+    ("summary", "expected"),
+    [
+        (SUMMARY, [*ROWS, "held-out score 72.50 (95 % interval 57.00 to 84.00; 40 test examples)", "tolerated 1"]),
+        ({"score": 95.83, "best": 1, "decided": "mesh"}, ["search score 95.83, which is optimistic"]),
+    ],
+)
+def test_runs_show_labels_each_score_of_a_selection(tmp_path, summary, expected):
+    url = f"sqlite:///{tmp_path}/runs.db"
+    with closing(open_runs(url)) as store:
+        store.create_run("qa", kind="selection", settings={"metric": "exact"}, run_id="r1")
+        store.end_run("r1", "done", summary)
+    lines = lines_of(CliRunner().invoke(runs, ["show", "r1", "--runs", url], catch_exceptions=False).stdout)
+    assert set(expected) <= set(lines)
+    assert not [line for line in lines if line.startswith(("score ", "best "))]
