@@ -28,7 +28,7 @@ function describeProgress(run) {
   const { failed = run.failed, infrastructure_failed: infrastructure, seconds_left: left } = run.progress ?? {};
   return [
     run.kind === "job" ? `${formatNumber(run.done)} ${run.done === 1 ? "response" : "responses"}` : `${formatNumber(run.done)} of ${formatNumber(run.total)} ${run.unit || (run.kind === "evaluation" ? "rows" : "trials")}`,
-    run.score !== null && run.metric !== NO_METRIC && run.done > 0 && `${["evaluation", "job"].includes(run.kind) ? "score" : "best score"} ${run.score.toFixed(2)}`,
+    run.score !== null && run.metric !== NO_METRIC && run.done > 0 && `${["evaluation", "job", "selection"].includes(run.kind) ? "score" : "best score"} ${run.score.toFixed(2)}`,
     failed && `${formatNumber(failed)} failed${infrastructure ? ` (${formatNumber(infrastructure)} infrastructure)` : ""}`,
     left && `about ${formatEta(left)} left`,
     run.spent_usd !== null && `spent ${spentOf({ ...(run.progress?.spent ?? { usd: run.spent_usd, unconfirmed_usd: run.unconfirmed_usd }), lacks: run.spend_lacks })}`,

@@ -27,7 +27,7 @@ function drawRounds() {
         set(chip, "title", `${nameOf(each.id)}: ${each.said.filter((step) => step !== "decided").join(", ") || "no response yet"}${each.votes === null ? "" : `; has seen ${each.votes} votes`}${signed ? "; signed the certificate" : ""}`);
         set(chip, "data-said", reported);
       });
-      const facts = [one.candidates ? `${one.candidates} candidates` : "", one.best === null ? "" : `best score ${(100 * one.best).toFixed(2)}`, one.phase === "vote" ? `iteration ${Math.max(1, one.iteration)}: ${one.votes} of ${one.quorum} votes` : "", over ? isolate(one.reason) : ""];
+      const facts = [one.candidates ? `${one.candidates} candidates` : "", one.best === null ? "" : `search score ${(100 * one.best).toFixed(2)}, which is optimistic`, one.phase === "vote" ? `iteration ${Math.max(1, one.iteration)}: ${one.votes} of ${one.quorum} votes` : "", over ? isolate(one.reason) : ""];
       setText(about, facts.filter(Boolean).join(" · "));
       const proof = one.certificate;
       certificate.hidden = !proof;

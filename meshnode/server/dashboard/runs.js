@@ -127,7 +127,8 @@ async function showRun(id) {
   if (sweepOf(id) === id) return showCommands(`meshnode runs status ${id}`, `mesh.jobs.get_sweep("${id}").progress()`);
   let run = await request(`/runs/${id}`), scores = null, hits = null, bar = null, trial = 0, drawn = -1;
   let hasPicked = false; // until the user picks a trial, the page follows the best one
-  document.title = isScored(run) ? `${run.program} ${run.score.toFixed(1)} · meshnode` : `${run.name ?? run.run_id} · meshnode`;
+  const hasScore = isScored(run) && !(isSelection(run) && run.summary.score === undefined);
+  document.title = hasScore ? `${run.program} ${run.score.toFixed(1)} · meshnode` : `${run.name ?? run.run_id} · meshnode`;
   $("about").hidden = false;
   scoreScale = isSelection(run) ? 100 : 1;
   showCommands(`meshnode runs show ${run.run_id} --rows`, `meshnode.runs.load("${run.run_id}")`);
@@ -193,7 +194,7 @@ async function showRun(id) {
       scores = await request(`/runs/${id}/scores`, { trial });
       await search();
     }
-    if (isSelection(run)) return setText($("rows-title"), `Held-out rows ${trial ? "with" : "without"} demos`);
+    if (isSelection(run)) return setText($("rows-title"), `Held-out rows ${trial && run.summary.demos !== 0 ? "with" : "without"} demos`);
     drawTrials(run, pick, trial);
     showCandidate(run, trial);
     setText($("rows-title"), `Rows of trial ${trial}`);
@@ -223,6 +224,7 @@ async function showRun(id) {
 
   $("course").hidden = !isOptimization(run);
   if (isOptimization(run)) addEventListener("resize", () => drawTrials(run, pick, trial));
+  if (isSelection(run)) addEventListener("resize", () => drawSizes(run));
   await update();
   void initCompareForm(run);
   if (!isInProgress(run)) return;
@@ -299,7 +301,7 @@ function drawFigures(run) {
   if (run.by) displayed.push(["by", run.by]);
   const spent = run.progress?.spent ?? run.summary.spent;
   if (spent) displayed.push(["spent", spentOf(spent)]);
-  if (run.models?.length) displayed.push([isSelection(run) ? "models, for the held-out rows with demos" : "models", formatModelUsage(run.models)]); // older releases do not send this field
+  if (run.models?.length) displayed.push([isSelection(run) ? "models, for the held-out rows of the result" : "models", formatModelUsage(run.models)]); // older releases do not send this field
   if (run.summary.nodes) displayed.push(["nodes", String(Object.keys(run.summary.nodes).length)]);
   drawStats($("about-figures"), displayed);
 }

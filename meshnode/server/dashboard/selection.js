@@ -1,18 +1,38 @@
-// A demo selection: its held-out scores, and the chosen demos.
+// A demo selection: its held-out scores, the sizes that it tried, and the chosen demos.
 "use strict";
 
 const WITH_DEMOS = 1; // the trial of the held-out rows with the demos; those without are trial 0
 
-// Return a selection's figures for `drawStats`.
+// Return a selection's figures for `drawStats`, the held-out score first. Earlier releases store no `demos` or `tolerated`.
 function selectionStatsOf(run) {
-  const { held_out: test, score, decided } = run.summary;
+  const { held_out: test, score, decided, demos, tolerated } = run.summary;
   return [
-    test && [`with demos, on ${formatNumber(test.examples)} held-out examples`, test.score.toFixed(2)],
-    test && ["without demos", test.base_score.toFixed(2)],
-    test && differenceStatOf(test, "difference"),
-    !test && ["score in the search, which is optimistic", score?.toFixed(2) ?? "–"],
+    test ? [`held-out score, on ${formatNumber(test.examples)} examples`, test.score.toFixed(2)] : ["held-out score", isInProgress(run) ? "not measured yet" : "not measured"],
+    test && demos !== 0 && differenceStatOf(test, "gain"),
+    test && demos !== 0 && ["without demos", test.base_score.toFixed(2)],
+    !test && score !== undefined && ["search score, which is optimistic", score.toFixed(2)],
+    demos !== undefined && ["demos", demos ? formatNumber(demos) : "none did better"],
     decided && ["selected by", decided === "mesh" ? "the mesh" : "one node"],
+    typeof tolerated === "number" && ["lying nodes tolerated", String(tolerated)],
   ].filter(Boolean);
+}
+
+// List each number of demos that the search has scored, and plot them if there are several.
+function drawSizes(run) {
+  const { sizes = [], demos: chosen } = run.summary;
+  const tokensOf = (one) => (one.prompt_tokens === null ? null : formatNumber(one.prompt_tokens));
+  const costOf = (one) => (one.usd_per_1000 === null ? null : usd(one.usd_per_1000));
+  $("sizes").hidden = !sizes.length;
+  $("size-rows").replaceChildren(...sizes.map((one) => make("tr", {},
+    ...[String(one.demos), one.score.toFixed(2), formatNumber(one.examples), tokensOf(one), costOf(one)].map((text) => make("td", { class: "n" }, text ?? "–")),
+    make("td", { class: "status" }, one.demos === chosen ? "chosen" : ""))));
+  $("sizes-chart").style.display = sizes.length > 1 ? "" : "none";
+  if (sizes.length < 2) return;
+  const points = [...sizes].reverse().map((one) => { // of equal scores, the smaller size wins, and gets the label
+    const label = [`${one.demos} demos`, tokensOf(one) && `${tokensOf(one)} tokens`, costOf(one)].filter(Boolean).join(", ");
+    return { score: one.score, cost: one.demos, isGray: one.demos !== chosen, label, title: `${label}: search score ${one.score.toFixed(2)}` };
+  });
+  drawScoreAgainstCost($("sizes-chart"), points, "demos", (tick) => (Number.isInteger(tick) ? tick : ""));
 }
 
 function drawSelection(run) {
@@ -21,6 +41,8 @@ function drawSelection(run) {
   if (test) setText($("about-verdict"), `The program scored better without demos: ${test.base_score.toFixed(2)} against ${test.score.toFixed(2)}.`);
   $("about-reason").hidden = !warning;
   setText($("about-reason"), warning);
+  $("with-demos").hidden = run.summary.demos === 0; // its only rows are then stored as those with demos
+  drawSizes(run);
   $("demos").hidden = !demos.length;
   setText($("demos-count"), formatNumber(demos.length));
   if (list.children.length !== demos.length) list.replaceChildren(...demos.map((demo) => make("li", {}, fieldsOf(demo))));

@@ -26,20 +26,21 @@ function drawTradeoff(runs, urlOf) {
   drawScoreAgainstCost($("tradeoff-chart"), shown.map((run) => ({ ...run, cost: run.cost_usd, label: labelOf(run), open: () => location.assign(urlOf(run)) })), "dollars per run");
 }
 
-// shown: points, each with a score, an interval, a cost, a label, and `open`, which a click calls.
-function drawScoreAgainstCost(chart, shown, costTitle) {
+// shown: points, each with a score, a cost and a label. Optional: an interval; a title; `open`, which a click calls; and
+// `isGray`, by default whether another point beats it on both. format: of the horizontal axis.
+function drawScoreAgainstCost(chart, shown, costTitle, format = usd) {
   const scores = shown.flatMap((point) => point.interval ?? [point.score]), { width } = chart.getBoundingClientRect();
-  const { x, y } = drawScoreAxes(chart, Math.max(...shown.map((point) => point.cost)), scores, costTitle, usd);
+  const { x, y } = drawScoreAxes(chart, Math.max(...shown.map((point) => point.cost)), scores, costTitle, format);
   const labeled = [];
   for (const point of [...shown].sort((a, b) => b.score - a.score)) {
     const isBeaten = shown.some((other) => other.score >= point.score && other.cost <= point.cost && (other.score > point.score || other.cost < point.cost));
     const [from, to] = point.interval ?? [point.score, point.score], cx = x(point.cost), cy = y(point.score);
-    const text = `${point.label}: score ${point.score.toFixed(2)}, ${usd(point.cost)}`;
-    const dot = make("circle", { class: isBeaten ? "dot-one" : "dot-best", cx, cy, r: 6, tabindex: 0, role: "link", "aria-label": text }, make("title", {}, text));
+    const text = point.title ?? `${point.label}: score ${point.score.toFixed(2)}, ${usd(point.cost)}`;
+    const dot = make("circle", { class: point.isGray ?? isBeaten ? "dot-one" : "dot-best", cx, cy, r: 6, tabindex: 0, role: point.open ? "link" : "img", "aria-label": text }, make("title", {}, text));
     dot.onclick = point.open;
-    dot.onkeydown = (event) => event.key === "Enter" && dot.onclick();
+    dot.onkeydown = (event) => event.key === "Enter" && point.open?.();
     chart.append(make("line", { class: "whisker", x1: cx, x2: cx, y1: y(from), y2: y(to) }), dot);
-    if (labeled.some(([left, top]) => Math.abs(left - cx) < 150 && Math.abs(top - cy) < 14)) continue; // it would overlap
+    if (labeled.some(([left, top]) => Math.abs(left - cx) < 200 && Math.abs(top - cy) < 14)) continue; // it would overlap
     labeled.push([cx, cy]);
     const side = cx > width / 2 ? -1 : 1;
     chart.append(make("text", { class: "mark", x: cx + 10 * side, y: cy + 4, "text-anchor": side > 0 ? "start" : "end" }, truncate(point.label, 32)));

@@ -204,6 +204,7 @@ def test_dashboard_updates_without_a_reload(mesh: Cluster, page: Page, complaint
     decided = overview.locator("#rounds .round", has_text="reverse")
     expect(decided.locator(".pill")).to_have_text("decided by the mesh", timeout=PATIENCE_MS)
     expect(decided.locator(".certificate")).to_contain_text("of 4 signed in iteration", timeout=PATIENCE_MS)
+    expect(decided).not_to_contain_text("best score")
     expect(decided.locator(".validators .signed")).not_to_have_count(0)
     overview.close()
 

@@ -5,6 +5,7 @@ import re
 import shutil
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 
 import msgspec
 import pytest
@@ -22,6 +23,7 @@ from tests.acceptance.browser.distracted_app import app as distracted_app
 from tests.acceptance.browser.test_page import browser, chromium, complaints, page  # noqa: F401 - fixtures
 from tests.compatibility.releases import HERE
 from tests.e2e.conftest import Cluster
+from tests.meshnode.cli.test_selection_report import SUMMARY
 from tests.meshnode.optimization.reflective.app import app
 from tests.meshnode.optimization.reflective.model import Dictionary, words
 from tests.support.waiting import wait_until
@@ -316,6 +318,7 @@ def test_a_selection_shows_its_demos_and_the_rows_with_and_without_them(address,
         chosen = mesh.demos.select("qa", examples, k=2, runs=16, store=f"sqlite:///{folder}/runs.db")
     page.goto(f"{address}/runs/{chosen.run}")
     expect(page.get_by_text("The program scored better without demos: 100.00 against 0.00.").first).to_be_visible()
+    expect(page.locator("#about-figures div").first).to_have_text(re.compile(r"held-out score, on \d+ examples0.00"))
     demos = page.locator("#demo-list li")
     expect(demos).to_contain_text([one["question"] for one in chosen.demos])
     expect(page.locator("#rows-title")).to_have_text("Held-out rows with demos")
@@ -325,3 +328,27 @@ def test_a_selection_shows_its_demos_and_the_rows_with_and_without_them(address,
     expect(rows(page).first).to_have_attribute("aria-label", re.compile("score 100: .* expected yes; yes$"))
     expect(page.locator("#bars .name")).to_have_text(["100"])
     assert (demos.locator("img").count(), complaints) == (0, [])
+
+
+def test_a_selection_leads_with_its_held_out_score_and_plots_its_sizes(address, folder, page, complaints):  # noqa: F811
+    from playwright.sync_api import expect
+
+    with closing(open_runs(f"sqlite:///{folder}/runs.db")) as store:
+        store.create_run("triage", kind="selection", settings={"metric": "exact"}, run_id="sized")
+        page.goto(f"{address}/runs/sized")
+        figures = page.locator("#about-figures div")
+        expect(figures.first).to_have_text("held-out scorenot measured yet")
+        expect(page).to_have_title("sized · meshnode")
+        store.end_run("sized", "done", SUMMARY)
+    expect(figures).to_contain_text(
+        ["held-out score, on 40 examples72.50", "gain+30.00 (12.00 to 48.00)", "tolerated1"]
+    )
+    expect(page.locator("#about")).not_to_contain_text("95.83")
+    expect(page.locator("#size-rows tr").nth(1).locator("td")).to_have_text(
+        ["16", "95.83", "48", "773", "$0.12", "chosen"]
+    )
+    expect(page.locator("#size-rows tr").last.locator("td")).to_have_text(["4", "62.50", "16", "–", "–", ""])  # noqa: RUF001
+    expect(page.locator("#sizes-chart circle")).to_have_count(3)
+    chosen = page.locator("#sizes-chart .dot-best")
+    expect(chosen).to_have_attribute("aria-label", "16 demos, 773 tokens, $0.12: search score 95.83")
+    assert complaints == []
