@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+from functools import partial
 from itertools import cycle
 from typing import Any, NamedTuple, TypeAlias
 
@@ -49,10 +50,8 @@ CHECKED_SIZES = (4, 0, 16, 1)  # if the size is to be chosen: many demos may ove
 REPORT_S = 0.25
 
 Search: TypeAlias = SequenceSearch | SizeSearch
-#: (candidates, runs, record, ahead): calls `record(run, outcome)` for each run. `ahead()` guesses the next runs.
-Scorer: TypeAlias = Callable[
-    [Sequence[Merged], Sequence[Run], Callable[[Run, Outcome], None], Callable[[], list[Run]]], Awaitable[None]
-]
+#: (runs, record, ahead): calls `record(run, outcome)` for each run. `ahead()` guesses the next runs.
+Scorer: TypeAlias = Callable[[Sequence[Run], Callable[[Run, Outcome], None], Callable[[], list[Run]]], Awaitable[None]]
 
 
 class _Attempt(NamedTuple):
@@ -154,9 +153,9 @@ class CandidateRunner:
             search.outcomes[run] = outcome
             self.advanced(min(1.0, len(search.outcomes) / search.budget))
 
-        score = scorer or self._score_here
+        score = scorer or partial(self._score_here, merged)
         while not self.is_cut_short and (runs := await asyncio.to_thread(search.wanted)):
-            self.is_cut_short = not await finishes(score(merged, runs, record, search.ahead), until)
+            self.is_cut_short = not await finishes(score(runs, record, search.ahead), until)
             if not search.outcomes:
                 raise MeshTimeout("no scoring run finished before the deadline; raise it, or give none")
             if set(search.outcomes.values()) == {None} and not search.is_sampling:

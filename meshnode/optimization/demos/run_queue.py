@@ -10,7 +10,7 @@ import contextlib
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from typing import Any
 
-from meshnode.errors import Closed, MeshError
+from meshnode.errors import Closed
 from meshnode.evaluation.coordinator import Evaluation
 from meshnode.optimization.demos.round_evaluations import Call, RoundEvaluations
 
@@ -30,7 +30,7 @@ class RunQueue:
         self._queued: dict[bytes, Call] = {}  # the next one first
         self._added_at: dict[bytes, float] = {}  # of the queued and the running calls
         self._required: set[bytes] = set()
-        self._errors: dict[bytes, MeshError] = {}
+        self._errors: dict[bytes, Exception] = {}
         self._evaluation: Evaluation | None = None
         self._task: asyncio.Task[None] | None = None
         self._changed = asyncio.Event()
@@ -113,7 +113,7 @@ class RunQueue:
     async def _run(self, evaluation: Evaluation) -> None:
         try:
             await evaluation.run()
-        except MeshError as error:
+        except Exception as error:  # its requesters raise it
             self._errors |= dict.fromkeys(self._added_at, error)
             self._evaluation = None
             self._clear()

@@ -18,18 +18,19 @@ up to f validators may be passed over, so that a dishonest one cannot stall the 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import hashlib
 import math
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
+from itertools import chain
 from statistics import median_low
 from typing import Any, ClassVar, TypeAlias
 
 import msgspec
 
 from consensus.machines.rounds import RoundState
-from consensus.selection.candidates import Merged
 from consensus.selection.ranking import MAX_SCORE
 from meshnode.errors import InvalidInput, MeshError, UnknownMethod
 from meshnode.mesh import Mesh, Request
@@ -86,10 +87,15 @@ class _Pending:
 
     def scorers(self, liars: int, skipped: Collection[str]) -> list[str]:
         """Return the validators to wait for. A taker replaces the one that handed the run over, which comes last."""
+        missing = missing_reports(list(self.outcomes.values()), liars)
         replaced = (self.takers.get(one, one) for one in self.order)
-        order = dict.fromkeys([*(one for one in replaced if one not in self.takers), *self.order])
-        left = [one for one in order if one not in self.outcomes and one not in skipped]
-        return left[: missing_reports(list(self.outcomes.values()), liars)]
+        found: list[str] = []
+        for peer in chain((one for one in replaced if one not in self.takers), self.order):
+            if len(found) == missing:
+                break
+            if peer not in found and peer not in self.outcomes and peer not in skipped:
+                found.append(peer)
+        return found
 
 
 class SharedScoring:
@@ -126,7 +132,6 @@ class SharedScoring:
 
     async def score(
         self,
-        _merged: Sequence[Merged],
         runs: Sequence[Run],
         record: Callable[[Run, Outcome], None],
         ahead: Callable[[], list[Run]],
@@ -156,7 +161,8 @@ class SharedScoring:
 
     async def finish(self) -> None:
         """Wait for the runs that were started ahead of the search, because a cancelled request has an unknown cost."""
-        await self._runner.queue.wait_for(self._runner.calls(self._merged, list(self._unwanted)), GRACE_S)
+        with contextlib.suppress(MeshError):  # nobody needs their outcomes
+            await self._runner.queue.wait_for(self._runner.calls(self._merged, list(self._unwanted)), GRACE_S)
 
     async def on_score(self, request: ScoreRuns) -> Reports:
         """Make a validator's runs, and report those that end soon or were handed over. Raises MeshError."""
@@ -181,16 +187,14 @@ class SharedScoring:
 
     def _assign(self, record: Callable[[Run, Outcome], None]) -> dict[str, list[Run]]:
         """Record the runs that need no further report, and return the others by the validators to wait for."""
-        for run, pending in list(self._pending.items()):
-            outcomes = list(pending.outcomes.values())
-            if not missing_reports(outcomes, self.liars):
-                record(run, accepted(outcomes, self.liars))
-            elif not pending.scorers(self.liars, self._skipped()):
-                record(run, pending.outcomes[self._me])  # with too few others left, it is the only one to trust
+        awaited = self._awaited()
+        for run in self._pending.keys() - set(chain.from_iterable(awaited.values())):
+            outcomes = self._pending.pop(run).outcomes
+            if missing_reports(list(outcomes.values()), self.liars):
+                record(run, outcomes[self._me])  # with too few others left, it is the only one to trust
             else:
-                continue
-            del self._pending[run]
-        return self._awaited()
+                record(run, accepted(list(outcomes.values()), self.liars))
+        return awaited
 
     def _awaited(self) -> dict[str, list[Run]]:
         awaited = defaultdict(list)

@@ -294,7 +294,7 @@ class Validator:
         the_round = state.round
         if signed.reveal is None:
             merged = state.merged
-            ranked, salt = await self.score(merged, state.rules.k), secrets.token_bytes(SALT_BYTES)
+            ranked, salt = await self.score(merged), secrets.token_bytes(SALT_BYTES)
             reveal: Reveal = Ranking(self.me, set_digest(merged), (), salt, ranked=ranked)
             if not isinstance(state, RankedRoundState):
                 scores = (to_fixed(ranked[0].score) if one in ranked[0].demos else 0 for one in range(len(merged)))
@@ -308,9 +308,8 @@ class Validator:
             lambda now: any(one.node_id == self.me for one in now.commitments) or now.phase != "commitments",
         )
 
-    async def score(self, merged: Sequence[Merged], k: int) -> tuple[Ranked, ...]:
-        """Search for sequences of up to k candidates, and return the best ones."""
-        del k  # the runner was prepared for it
+    async def score(self, merged: Sequence[Merged]) -> tuple[Ranked, ...]:
+        """Search for sequences of candidates, and return the best ones."""
         state = self._current_state()
         scoring = self._scoring
         assert scoring is not None, "the scoring begins once the candidates are fixed"

@@ -4,7 +4,7 @@ import msgspec
 import pytest
 
 from consensus.selection.candidates import Candidate, fields_of, merge
-from consensus.selection.choice import share_of
+from consensus.selection.choice import Weights, share_of
 from meshnode.core.serialization import pack
 from meshnode.errors import InvalidInput, MeshError
 from meshnode.optimization.demo_kinds import MAX_SET_BYTES
@@ -72,6 +72,12 @@ def test_a_list_that_overflows_the_context_is_halved(context, size):
     _, chosen = select(3, labeled(160, 32), program)
     assert len(chosen.demos) == size
     assert chosen.held_out.failed == 0
+
+
+def test_missing_a_minimum_quality_is_not_the_result_that_no_demos_are_needed():
+    world = World(2, program=lambda example, _: knows_shown_labels(example, {}))
+    chosen = world.select(labeled(60), "auto", Weights(min_quality=900_000))
+    assert (chosen.demos, chosen.sizes, chosen.held_out) == ([], [], None)
 
 
 def test_a_program_that_fails_without_many_demos_gets_them():

@@ -43,6 +43,7 @@ def test_a_small_or_slow_host_does_not_set_the_pace(k, hosts, slots, slowdown):
     assert max(beside.scoring_runs.values()) == (1 if hosts < 4 else 2)
 
 
+@pytest.mark.slow
 def test_timing_and_slots_change_neither_the_result_nor_much_of_the_bill():
     worlds = [world_of([8, 8, 8]), world_of([2, 30, 1], seed=1), world_of([4, 4, 4], slowdown=5, seed=2)]
     assert len({world.select(TRAIN, 4).digest for world in worlds}) == 1

@@ -38,8 +38,8 @@ DEADLINE_S = 120.0  # reached on failure only
 class Liar(Validator):
     """A Byzantine validator that inflates bad scores and equivocates in the vote."""
 
-    async def score(self, merged: Sequence[Merged], k: int) -> tuple[Ranked, ...]:
-        return tuple(Ranked(one.demos, 1e9 * (1 - one.score)) for one in await super().score(merged, k))
+    async def score(self, merged: Sequence[Merged]) -> tuple[Ranked, ...]:
+        return tuple(Ranked(one.demos, 1e9 * (1 - one.score)) for one in await super().score(merged))
 
     async def send(self, peer: str, message: Message) -> None:
         state = self.state

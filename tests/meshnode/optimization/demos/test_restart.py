@@ -48,10 +48,10 @@ async def test_restarted_validator_reveals_the_scores_it_committed_to(nodes: Nod
     is_back = asyncio.Event()
 
     class Waiting(Validator):
-        async def score(self, merged: Sequence[Merged], k: int) -> tuple[int, ...]:
+        async def score(self, merged: Sequence[Merged]) -> tuple[int, ...]:
             await is_back.wait()
             await until(lambda: not self._gone, "n4 to be seen alive")
-            return await super().score(merged, k)
+            return await super().score(merged)
 
     for node in (one, two, three):
         node.demos.make = Waiting

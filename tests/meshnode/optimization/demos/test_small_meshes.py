@@ -55,7 +55,7 @@ async def test_three_nodes_decide_although_one_crashes(nodes: Nodes):
     is_scoring = asyncio.Event()
 
     class Stalled(Validator):
-        async def score(self, _merged, _k):
+        async def score(self, _merged):
             is_scoring.set()
             await asyncio.Event().wait()
 

@@ -90,7 +90,7 @@ class World:
             return TaskReply(error=TaskError("ValueError", str(error)))
         return TaskReply(pack(prediction), float(prediction["answer"] == example["answer"]), seconds=seconds)
 
-    def select(self, train=TRAIN, k=3, **options):
+    def select(self, train=TRAIN, k=3, weights=Weights(), **options):  # noqa: B008 - frozen
         found = []
 
         def report(progress):
@@ -99,9 +99,7 @@ class World:
 
         async def select():
             started = self.loop.time()
-            chosen = await self.services[0].select(
-                "color", train, k=k, weights=Weights(), on_progress=report, **options
-            )
+            chosen = await self.services[0].select("color", train, k=k, weights=weights, on_progress=report, **options)
             found.append(chosen)
             self.seconds = self.loop.time() - started
 
