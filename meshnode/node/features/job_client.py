@@ -14,7 +14,7 @@ from meshnode.core.config.node import Config
 from meshnode.core.text.json_text import to_json
 from meshnode.detached.messages import ExchangeDecision
 from meshnode.detached.repointed_models import has_repointed_model
-from meshnode.errors import UnknownMethod
+from meshnode.errors import NoLeader, UnknownMethod
 from meshnode.jobs.startup._meshnode_evaluations import report_result
 from meshnode.jobs.startup._meshnode_redirect import GATEWAY_VARIABLE
 from meshnode.jobs.workspace import FOLDER_VARIABLE, JOB_VARIABLE, TAGS_VARIABLE, WORKDIR_VARIABLE
@@ -68,6 +68,8 @@ class JobSelections:
 
     async def exchange(self, identity: bytes, decision: bytes | None = None) -> bytes | None:
         """Return the stored decision, or else store this one."""
+        with suppress(NoLeader):  # a client that has just joined does not know its job yet
+            await self._mesh.state.barrier("linearizable")
         if (record := self._mesh.state.machine.runs.get(os.environ[JOB_VARIABLE])) is not None:
             key = hashlib.sha256(identity + self._variables).digest()
             with suppress(UnknownMethod):  # its host has an earlier release
