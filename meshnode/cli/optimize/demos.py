@@ -150,7 +150,7 @@ def select(
 def show(file: Path, as_json: bool) -> None:
     """Show the contents of a proof.
 
-    Lists the scores, all demos, their proposers and the validators; --json adds the source runs. An invalid proof is rejected.
+    Lists the scores, all demos and the validators; --json adds the source runs. An invalid proof is rejected.
     """
     chosen = read_selection(file)
     print_selection(_plain(chosen), as_json=as_json)

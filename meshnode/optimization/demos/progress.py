@@ -108,7 +108,7 @@ def describe(progress: RoundProgress) -> str:
             done = progress.scored / max(1, progress.candidates)
             return f"scoring {progress.candidates} candidates: {done:.0%} of the runs, {of} validators are done{note}"
         case "reveals":
-            best = "" if progress.best is None else f", best {100 * progress.best:.2f}"
+            best = "" if progress.best is None else f", search score {100 * progress.best:.2f}"
             return f"scores revealed: {of} validators{best}"
         case "vote":
             return f"voting, iteration {progress.iteration}: {progress.spoken} of {progress.quorum} votes"
