@@ -5,8 +5,9 @@
     race = Race(sizes, SCORED_EXAMPLES, step_down)  # entrant n shows demos[:n]
 
 The number of demos matters more than their choice, so the list is not searched. The race starts with the whole list,
-and steps down to 16, 4 and 0 demos while the shorter list scores as well. The sizes between those are only scored
-after a size that fails on every example, as one does that overflows the model's context.
+and steps down to 16, 4 and 0 demos while the shorter list scores as well. Its winner must also beat no demos at all.
+The sizes between those are only scored after a size that fails on every example, as one does that overflows the model's
+context.
 """
 
 from __future__ import annotations
@@ -82,7 +83,10 @@ def step_down(entrants: Mapping[Any, Entrant], examples: int, size_of: Callable[
         if len(pairs) < examples and lead < MARGIN:
             wanted = dict.fromkeys((best, rival), len(pairs) + FIRST_BATCH)
             return Step(wanted, [key for key in entrants if key not in left])
-        left = [best] if lead > 0 else left[left.index(rival) :]
+        if lead > 0:
+            left = [best, *(key for key in left[1:] if key != rival and size_of(key) == 0)]
+        else:
+            left = left[left.index(rival) :]
     return Step({left[0]: FIRST_BATCH}, [key for key in entrants if key not in left])
 
 

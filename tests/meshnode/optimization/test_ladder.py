@@ -29,11 +29,15 @@ def test_ties_step_down_to_no_demos_in_192_runs():
 @pytest.mark.parametrize(("bad", "good"), [(0, 1), (1, 5), (-900, -100), (0.501, 0.502)])
 @pytest.mark.parametrize(("mistakes", "runs"), [(3, 16), (2, 48)])
 def test_a_shorter_list_is_dropped_once_it_trails_by_three_examples(bad, good, mistakes, runs):
-    assert run(lambda size, at: bad if size < 64 and at < mistakes else good) == (64, {64: runs, 16: runs})
+    assert run(lambda size, at: bad if size < 64 and at < mistakes else good) == (64, {64: runs, 16: runs, 0: runs})
 
 
 def test_it_stops_at_the_first_size_that_does_worse():
-    assert run(lambda size, at: size != 4) == (16, {64: 48, 16: 48, 4: 16})
+    assert run(lambda size, at: size > 4) == (16, {64: 48, 16: 48, 4: 16, 0: 16})
+
+
+def test_the_winner_must_also_beat_no_demos():
+    assert run(lambda size, at: at % 16 < {64: 8, 16: 4, 0: 12}[size]) == (0, {64: 48, 16: 16, 0: 48})
 
 
 @pytest.mark.parametrize(
@@ -46,7 +50,7 @@ def test_a_list_that_overflows_is_halved(limit, winner, failed):
 
 
 def test_a_few_failures_only_lower_the_score():
-    assert run(lambda size, at: math.nan if size == 64 and at == 0 else size == 64) == (64, {64: 16, 16: 16})
+    assert run(lambda size, at: math.nan if size == 64 and at == 0 else size == 64) == (64, {64: 16, 16: 16, 0: 16})
 
 
 def test_no_demos_remain_if_every_size_fails():
@@ -54,12 +58,12 @@ def test_no_demos_remain_if_every_size_fails():
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_it_takes_32_to_192_runs(seed):
+def test_it_takes_48_to_192_runs(seed):
     rng = random.Random(seed)
     accuracy = {size: rng.random() for size in ladder.sizes_for(64)}
     _, runs = run(lambda size, at: rng.random() < accuracy[size])
     assert runs.keys() <= set(ladder.usual_sizes(64))
-    assert 32 <= sum(runs.values()) <= 192
+    assert 48 <= sum(runs.values()) <= 192
 
 
 @pytest.mark.parametrize(
