@@ -310,6 +310,8 @@ class Optimizer:
             self._rule = sizes.rule
         await self._follow(sizes, base)
         self._rule = usual_rule
+        for trial in [one for one in self._trials()[1:] if one.is_scored and one.failed == one.examples][:1]:
+            self._runner.warnings.add(f"{trial.candidate.note} failed on every example: {trial.error}")
         await self._try_next(further_candidates(self._space))
         return best_of(self._trials())
 

@@ -112,6 +112,8 @@ def project_chunks(folder: Path, project: Project) -> Iterator[bytes]:
             digest.update(chunk)
             pending += chunk
         if size != one.size or digest.digest() != one.digest:
-            raise InvalidInput(f"{one.path!r} changed while being sent; try again, or add it to .meshnodeignore")
+            raise InvalidInput(
+                f"{one.path!r} changed while being sent; add it to .meshnodeignore if it is a log, or try again"
+            )
     for start in range(0, len(pending), CHUNK_BYTES):
         yield bytes(pending[start : start + CHUNK_BYTES])

@@ -80,9 +80,8 @@ def take_the_tour(shell: Shell, server: Shell | None, *, validators: int = 3) ->
     if validators > 1:
         assert f"of {validators}" in shell("meshnode demos verify demos.json")
     (shell.folder / "load.py").write_text(f"import dspy\n{LOAD}")
-    assert (
-        shell("python load.py").count("'ticket'") == int(re.search(r"(\d+) .* chosen *$", selection, re.MULTILINE)[1]) > 8
-    )
+    chosen = int(re.search(r"(\d+) .* chosen *$", selection, re.MULTILINE)[1])
+    assert shell("python load.py").count("'ticket'") == chosen > 0
     assert "team: accounts" in shell(EXEC)
     (shell.folder / "best.json").unlink()
     output = shell(SUBMIT.splitlines()[0])

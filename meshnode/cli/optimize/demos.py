@@ -91,7 +91,7 @@ def select(
     from meshnode.cli.common.output_files import check_outputs
     from meshnode.cli.evaluate.clients import program_client
     from meshnode.evaluation.table_export import plain
-    from meshnode.optimization.demos.request import sampled, uncovered_labels
+    from meshnode.optimization.demos.request import sampled, selection_request, uncovered_labels
 
     metric, *others = metrics or ("exact",)
     if others:
@@ -101,6 +101,7 @@ def select(
     if node.app is not None and settings["run"] is not None:
         raise click.BadParameter("cannot be combined with --app; use `meshnode runs resume`", param_hint="--resume")
     options = {name: value for name, value in settings.items() if value is not None}  # earlier releases know fewer
+    selection_request(program, {"k": options["k"]})  # so that a dry run rejects it too
     given = precheck_files(data, columns, metric)
     check_outputs({"--out": out}, given.paths)
     if given.warning:

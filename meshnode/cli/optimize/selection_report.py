@@ -132,7 +132,7 @@ def print_sizes(sizes: Iterable[Mapping[str, Any]], chosen: int | None) -> None:
             one["examples"],
             "-" if one["prompt_tokens"] is None else f"{one['prompt_tokens']:,}",
             "-" if one["usd_per_1000"] is None else amount(one["usd_per_1000"]),
-            "chosen" if one["demos"] == chosen else "",
+            _status_of(one, chosen),
         )
         for one in sizes
     ]
@@ -150,8 +150,14 @@ def describe_tolerance(found: Mapping[str, Any]) -> str:
     tolerated = found.get("tolerated")
     if tolerated is None:  # earlier releases check against as many as the vote tolerates
         tolerated = 0 if kind == "crash-tolerant" else most
-    text = f"{kind}; scores checked against {counted(tolerated, 'lying node')}"
+    checked = f"checked against {counted(tolerated, 'lying node')}" if tolerated else "not checked against lying nodes"
+    text = f"{kind}; scores {checked}"
     return text if most else f"{text}, since tolerating one needs four nodes"
+
+
+def _status_of(size: Mapping[str, Any], chosen: int | None) -> str:
+    notes = [f"{size['failed']} failed"] if size.get("failed") else []
+    return ", ".join([*notes, "chosen"] if size["demos"] == chosen else notes)
 
 
 def _chose_no_demos(found: Mapping[str, Any]) -> bool:

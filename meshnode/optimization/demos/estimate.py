@@ -103,7 +103,7 @@ def ladder_cost(examples: int, nodes: int, liars: int, share: float, teacher: in
     tested = held_out_count(examples, share)
     top = min(max_demos, ladder.top_size(examples - tested))
     scored = min(ladder.SCORED_EXAMPLES, examples - tested - top)
-    scoring = (2 * liars + 1) * scored * sum(map(cost, ladder.usual_sizes(top)))
+    scoring = (liars + 1) * scored * sum(map(cost, ladder.usual_sizes(top)))
     return SETUP_RUNS * nodes + teacher * top + scoring + tested * (cost(top) + cost(0))
 
 

@@ -166,11 +166,7 @@ class CandidateRunner:
             self.queue.close()
         elif search.lacks_signal:
             raise no_signal_error(list(search.outcomes.values()).count(0), *self.evaluations.last_zero)
-        scores = scores_by_sequence(search.outcomes)
-        for demos in search.compared():
-            calls = self.calls(merged, [run for run in search.outcomes if run.demos == demos])
-            rows = [self.evaluations.rows[call.key] for call in calls if call.key in self.evaluations.rows]
-            self.sizes.append(await asyncio.to_thread(tried_size, len(demos), scores[demos], rows))
+        self.sizes = [await self._summary(merged, search, demos) for demos in search.compared()]
         self.advanced(1.0)
         return search.ranking()
 
@@ -194,6 +190,12 @@ class CandidateRunner:
         await self.queue.wait_for(calls, wait_s)
         rows = self.evaluations.rows
         return {position: _outcome(rows[call.key]) for position, call in enumerate(calls) if call.key in rows}
+
+    async def _summary(self, merged: Sequence[Merged], search: Search, demos: Positions) -> TriedSize:
+        runs = [run for run in search.outcomes if run.demos == demos]
+        failed = sum(search.outcomes[run] is None for run in runs)
+        rows = [row for call in self.calls(merged, runs) if (row := self.evaluations.rows.get(call.key))]
+        return await asyncio.to_thread(tried_size, len(demos), scores_by_sequence(search.outcomes)[demos], failed, rows)
 
     async def _score_here(
         self, merged: Sequence[Merged], runs: Sequence[Run], record: Callable[[Run, Outcome], None], _ahead: object
@@ -256,6 +258,8 @@ class CandidateRunner:
 
     def _failure(self, error: TaskError | None) -> RemoteError:
         cause = f": {hide_in_text(summarize(error))}" if error else ""
+        if error is not None and error.type == "ContextWindowExceededError" and not self._task.is_auto:
+            cause += "; start a new selection with a smaller k, or with k auto"
         return RemoteError(f"every run of {self._task.program!r} failed, so no demo was scored{cause}")
 
 

@@ -113,7 +113,10 @@ def describe(progress: RoundProgress) -> str:
         case "vote":
             return f"voting, iteration {progress.iteration}: {progress.spoken} of {progress.quorum} votes"
         case "decided":
-            return f"decided by the mesh: {progress.result[:16]}, certificate {progress.certificate[:16]}"
+            return (
+                progress.reason
+                or f"decided by the mesh: {progress.result[:16]}, certificate {progress.certificate[:16]}"
+            )
         case "local":
             return f"selecting locally: {progress.reason}"
     return f"over: {progress.reason}"

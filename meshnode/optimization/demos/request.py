@@ -216,15 +216,18 @@ async def prepare(
 
 def uncovered_labels(examples: Sequence[Mapping[str, Any]], k: DemoCount, auto_option: str) -> str:
     """Return a warning if the examples have more labels than k, or else "". auto_option: how its reader writes that."""
-    if not isinstance(k, int) or k >= ladder.TOP or (field := label_field(examples)) is None:
+    most = k if isinstance(k, int) else ladder.TOP
+    if (field := label_field(examples)) is None:
         return ""
     labels = len({str(example[field]) for example in examples})
-    if not k < labels <= len(examples) / MIN_PER_LABEL:
+    if not most < labels <= len(examples) / MIN_PER_LABEL:
         return ""
-    return (
-        f"{field!r} has {labels} different values, so at least {labels - k} of them get no demo; "
+    remedy = (
         f"{auto_option} chooses the number of demos, up to {ladder.TOP}"
+        if most < ladder.TOP
+        else "raise k to cover them"
     )
+    return f"{field!r} has {labels} different values, so at least {labels - most} of them get no demo; {remedy}"
 
 
 def renamed(examples: Sequence[Mapping[str, Any]], columns: Mapping[str, str]) -> list[dict[str, Any]]:

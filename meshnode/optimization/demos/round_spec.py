@@ -52,6 +52,7 @@ class RoundSpec(msgspec.Struct, frozen=True):
     Releases up to 0.7 do not know these. is_auto: the round chooses the number of demos, up to the k of its rules.
     slots: each validator's, when the round opened; empty if one has such a release, and then no run is handed over.
     runs_ahead: idle slots may make runs that the search does not want yet.
+    affordable: with is_auto, the examples that a budget allows the list and the scoring set together; 0 for all.
     """
 
     round_id: str
@@ -81,3 +82,4 @@ class RoundSpec(msgspec.Struct, frozen=True):
     is_auto: bool = False
     slots: Mapping[str, int] = {}
     runs_ahead: bool = False
+    affordable: int = 0

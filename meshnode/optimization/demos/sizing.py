@@ -132,7 +132,7 @@ async def fitted(
             wanted = "demos" if spec.is_auto else f"{k} demos"
             problem = (
                 f"a budget of {dollars(affordable * price_usd)} is too small to select {wanted}, "
-                f"and {dollars(ADVISED_MARGIN * needed * price_usd)} is enough"
+                f"and {dollars(ADVISED_MARGIN * needed * price_usd)} is enough for the smallest search"
             )
             if current_run().job is None:
                 raise BudgetUsedUp(problem, run_id=spec.account)
@@ -140,7 +140,10 @@ async def fitted(
         await store_runs(run, affordable)
     used, runs = await job.size(fit(affordable))
     if used < spec.examples:
-        spec = replace(spec, train=pack(drawn[: used - held_out_count(used, request.test_share)]), examples=used)
+        searched = used - held_out_count(used, request.test_share)
+        # A list would take all of a small sample's rare labels, and leave none to show that it needs them.
+        spec = replace(spec, affordable=searched) if spec.is_auto else replace(spec, train=pack(drawn[:searched]))
+        spec = replace(spec, examples=used)
     return replace(spec, runs=runs)
 
 

@@ -7,22 +7,27 @@ from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from statistics import fmean, median_low
 
+from meshnode.core.text.redaction import hide_in_text
 from meshnode.evaluation.batched import costs_of
+from meshnode.evaluation.outages import summarize
 from meshnode.evaluation.results import Row, percent
 from meshnode.optimization.demos.result import TriedSize
 
 
-def tried_size(demos: int, scores: Sequence[float], rows: Iterable[Row]) -> TriedSize:
+def tried_size(demos: int, scores: Sequence[float], failed: int, rows: Sequence[Row]) -> TriedSize:
     """Summarize one sequence, from all its scores and this node's rows of it. Blocks, since it may load the prices."""
     paid = [row for row in rows if row.uses and row.error is None and not row.cached]
     tokens = [sum(use.prompt_tokens for use in row.uses) for row in paid]
     costs = costs_of(dict(enumerate(paid))).values()
+    errors = (hide_in_text(summarize(row.error)) for row in rows if row.error is not None)
     return TriedSize(
         demos=demos,
         score=percent(math.fsum(scores), len(scores)),
         examples=len(scores),
         prompt_tokens=round(fmean(tokens)) if any(tokens) else None,
         usd_per_1000=round(1000 * fmean(costs), 6) if costs else None,
+        failed=failed,
+        error=next(errors, "") if failed == len(scores) else "",
     )
 
 
@@ -35,7 +40,7 @@ def median_sizes(reports: Iterable[TriedSize]) -> list[TriedSize]:
     for demos, own in sorted(by_size.items(), reverse=True):
         tokens = [one.prompt_tokens for one in own if one.prompt_tokens is not None]
         costs = [one.usd_per_1000 for one in own if one.usd_per_1000 is not None]
-        examples, score = median_low((one.examples, one.score) for one in own)
+        examples, score, failed = median_low((one.examples, one.score, one.failed) for one in own)
         combined.append(
             TriedSize(
                 demos=demos,
@@ -43,6 +48,8 @@ def median_sizes(reports: Iterable[TriedSize]) -> list[TriedSize]:
                 examples=examples,
                 prompt_tokens=median_low(tokens) if tokens else None,
                 usd_per_1000=median_low(costs) if costs else None,
+                failed=failed,
+                error=max(one.error for one in own) if failed == examples else "",
             )
         )
     return combined

@@ -25,7 +25,7 @@ function drawSizes(run) {
   $("sizes").hidden = !sizes.length;
   $("size-rows").replaceChildren(...sizes.map((one) => make("tr", {},
     ...[String(one.demos), one.score.toFixed(2), formatNumber(one.examples), tokensOf(one), costOf(one)].map((text) => make("td", { class: "n" }, text ?? "–")),
-    make("td", { class: "status" }, one.demos === chosen ? "chosen" : ""))));
+    make("td", { class: "status" }, [one.failed && `${formatNumber(one.failed)} failed`, one.demos === chosen && "chosen"].filter(Boolean).join(", ")))));
   $("sizes-chart").style.display = sizes.length > 1 ? "" : "none";
   if (sizes.length < 2) return;
   const points = [...sizes].reverse().map((one) => { // of equal scores, the smaller size wins, and gets the label

@@ -12,7 +12,7 @@ from click.testing import CliRunner
 from meshnode.cli.optimize import promote as promotion
 from meshnode.cli.optimize.demos import demos
 from meshnode.cli.optimize.selection_file import read_selection, write_selection
-from meshnode.cli.optimize.selection_report import describe_tolerance, report_selection
+from meshnode.cli.optimize.selection_report import describe_tolerance, print_sizes, report_selection
 from meshnode.cli.runs.commands import runs
 from meshnode.errors import MeshError
 from meshnode.evaluation.state_loading import state_as_object
@@ -97,17 +97,22 @@ def test_an_empty_result_that_was_not_chosen_is_an_error(tmp_path, sizes):
 @pytest.mark.parametrize(
     ("nodes", "kind", "tolerated", "text"),
     [
-        (3, "crash-tolerant", 0, "0 lying nodes, since tolerating one needs four nodes"),
-        (4, "crash-tolerant", 0, "0 lying nodes"),
-        (10, "byzantine-tolerant", 1, "1 lying node"),
-        (10, "byzantine-tolerant", None, "3 lying nodes"),
-        (10, "crash-tolerant", None, "0 lying nodes"),
+        (3, "crash-tolerant", 0, "not checked against lying nodes, since tolerating one needs four nodes"),
+        (4, "crash-tolerant", 0, "not checked against lying nodes"),
+        (10, "byzantine-tolerant", 1, "checked against 1 lying node"),
+        (10, "byzantine-tolerant", None, "checked against 3 lying nodes"),
+        (10, "crash-tolerant", None, "not checked against lying nodes"),
     ],
 )
 def test_the_tolerance_is_exact_also_for_an_earlier_release(nodes, kind, tolerated, text):
     found = {"fault_tolerance": kind, "proof": {"validators": dict.fromkeys(range(nodes))}}
     found |= {} if tolerated is None else {"tolerated": tolerated}
-    assert describe_tolerance(found) == f"{kind}; scores checked against {text}"
+    assert describe_tolerance(found) == f"{kind}; scores {text}"
+
+
+def test_a_size_shows_its_failed_examples(capsys):
+    print_sizes([{**SIZES[0], "failed": 16}], None)
+    assert "16 failed" in capsys.readouterr().out
 
 
 def test_a_file_holds_the_sizes_and_the_held_out_score(tmp_path):
@@ -118,7 +123,7 @@ def test_a_file_holds_the_sizes_and_the_held_out_score(tmp_path):
     assert shown.stdout.startswith("held-out score  72.50")
     assert ROWS[0] in lines_of(shown.stdout)
     assert "the proof covers neither" in shown.stderr
-    assert "scores checked against 0 lying nodes" in verified.stdout
+    assert "scores not checked against lying nodes" in verified.stdout
 
 
 @pytest.mark.parametrize(

@@ -37,7 +37,7 @@ def test_it_takes_the_fewest_demos_that_cover_the_labels(nodes, labels, size):
     assert len(chosen.demos) == size
     assert len({demo["answer"] for demo in chosen.demos}) == labels
     assert (chosen.held_out.score, chosen.score, chosen.warning) == (100, 100, "")
-    assert sizes_of(chosen) == [64, 16, 4, 0][: len(chosen.sizes)]
+    assert sizes_of(chosen) == ([64, 16, 0] if size == 64 else [64, 16, 4, 0])
     assert chosen.sizes[-1].score < 100
     assert world.runs <= estimated_runs(160, nodes, "auto") - 64, "the examples have every output, so no teacher runs"
 
@@ -72,6 +72,8 @@ def test_a_list_that_overflows_the_context_is_halved(context, size):
     _, chosen = select(3, labeled(160, 32), program)
     assert len(chosen.demos) == size
     assert chosen.held_out.failed == 0
+    assert [one.failed for one in chosen.sizes] == [16 * (one.demos > context) for one in chosen.sizes]
+    assert chosen.warning == "64 demos failed on every example: ValueError: the prompt is too long"
 
 
 def test_missing_a_minimum_quality_is_not_the_result_that_no_demos_are_needed():
@@ -104,6 +106,13 @@ def test_long_examples_shorten_the_list_but_leave_eight(padding, most):
     _, chosen = select(2, [{**one, "notes": "x" * padding} for one in labeled(100, 30)])
     assert sizes_of(chosen)[0] == most
     assert most == 8 or len(msgspec.json.encode(chosen.demos)) < MAX_SET_BYTES + 100
+
+
+def test_a_small_budget_shortens_the_list_but_scores_it_on_a_fair_sample():
+    data = RoundData(RoundSpec("r", "p", "exact", pack(labeled(120, 12)), 60, is_auto=True, affordable=36), 64)
+    assert (len(data.sources), len(data.scored)) == (18, 18)
+    assert len({one["answer"] for one in data.sources}) == 12
+    assert len({one["answer"] for one in data.scored}) >= 8
 
 
 def test_a_search_in_which_every_score_is_0_stops():
@@ -148,6 +157,10 @@ def test_more_labels_than_demos_are_reported_before_any_run(caplog):
     world.select(labeled(30, 5), 3)
     assert "has 5 different values" in logged[0]
     assert 'k="auto"' in logged[0]
+
+
+def test_more_labels_than_the_longest_list_are_reported():
+    assert "at least 36 of them get no demo; raise k" in uncovered_labels(labeled(400, 100), "auto", "-k auto")
 
 
 @pytest.mark.parametrize(("labels", "k"), [(16, 16), (16, "auto"), (100, 8)])
