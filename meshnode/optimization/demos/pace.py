@@ -9,12 +9,13 @@ import math
 from collections.abc import Mapping
 
 SLOWDOWN = 2.0  # a smaller difference may be chance, and delays a batch by little
+TAIL = 2.5  # the slowest of a validator's concurrent runs, which a batch waits for, relative to its median
 HELPER_SPEEDUP = 4.0  # larger, because it is judged by a single run
 MIN_OVERDUE_S = 5.0  # a first run includes the start of a worker
 
 
 def is_too_slow(peer: str, run_s: Mapping[str, float], slots: Mapping[str, int], runs: int, copies: int = 1) -> bool:
-    """Return whether much faster validators would finish all runs before this one has made a single one.
+    """Return whether much faster validators would finish all runs before this one has finished its first ones.
 
     copies: how many validators must make each run.
     """
@@ -23,7 +24,7 @@ def is_too_slow(peer: str, run_s: Mapping[str, float], slots: Mapping[str, int],
     if len(faster) < copies:
         return False
     runs_per_s = sum(slots[one] / seconds for one, seconds in faster.items())
-    return copies * runs / runs_per_s + max(faster.values()) < own_s
+    return copies * runs / runs_per_s + max(faster.values()) < TAIL * own_s
 
 
 def helpers_for(peer: str, run_s: Mapping[str, float], slots: Mapping[str, int], runs: int) -> set[str]:

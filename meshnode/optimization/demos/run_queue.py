@@ -7,11 +7,13 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from typing import Any
 
 from meshnode.errors import Closed
 from meshnode.evaluation.coordinator import Evaluation
+from meshnode.optimization.demos.pace import TAIL
 from meshnode.optimization.demos.round_evaluations import Call, RoundEvaluations
 
 RECHECK_S = 0.05  # a slot also becomes free without a row, as after a failure that is not final yet
@@ -20,7 +22,7 @@ RECHECK_S = 0.05  # a slot also becomes free without a row, as after a failure t
 class RunQueue:
     """The calls that validators have requested from this node. Each is made once, whoever requests it.
 
-    holds_back: whether faster validators should get the queued calls. They wait for that no longer than a run takes.
+    holds_back: whether faster validators should get the queued calls. They start here if none does in time.
     longest_s: the longest time from a request until its row.
     """
 
@@ -35,6 +37,7 @@ class RunQueue:
         self._task: asyncio.Task[None] | None = None
         self._changed = asyncio.Event()
         self._is_closed = False
+        self._held_since = math.inf
         self.holds_back: Callable[[], bool] = lambda: False
         self.longest_s = 0.0
         evaluations.on_row = self._on_row
@@ -128,10 +131,11 @@ class RunQueue:
 
     def _has_paused(self) -> bool:
         """Return whether no call may start now, even in a free slot."""
-        if not self._queued:
-            return True
-        waited_s = self._clock() - self._added_at[next(iter(self._queued))]
-        return not self._required & self._queued.keys() and waited_s < self._evaluations.run_s and self.holds_back()
+        if not self._queued or self._required & self._queued.keys() or not self.holds_back():
+            self._held_since = math.inf
+            return not self._queued
+        self._held_since = min(self._held_since, self._clock())
+        return self._clock() - self._held_since < TAIL * self._evaluations.run_s
 
     def _on_row(self) -> None:
         for key in self._added_at.keys() & self._evaluations.rows.keys():
