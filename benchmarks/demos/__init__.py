@@ -3,7 +3,9 @@
 figures        messages, bytes, virtual time and CPU of a round: `python -m benchmarks.demos [--quick]`
 real_model     test scores on a real model: `python -m benchmarks.demos.real_model DATA`
 dspy_peers     the same for a DSPy module, beside DSPy's optimizers
-public_tasks   its six tasks
-small_model    its model
+auto_size      `k="auto"` beside DSPy's default search: `python -m benchmarks.demos.auto_size DATA`
+public_tasks   their tasks
+small_model    their model
+plain_prompt   their DSPy adapter
 baselines      a random set, and random search
 """

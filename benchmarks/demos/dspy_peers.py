@@ -22,23 +22,23 @@ import torch
 from transformers import AutoModel, AutoTokenizer
 
 from benchmarks.demos.baselines import VALIDATION, K
-from benchmarks.demos.public_tasks import LABELS, Problem, sample
+from benchmarks.demos.plain_prompt import SIGNATURE, PlainPrompt, dspy_examples
+from benchmarks.demos.public_tasks import LABELS, Example, Problem, sample
 from benchmarks.demos.real_model import SEEDS, paired
 from benchmarks.demos.small_model import SmallModel
 from meshnode.dspy import Optimize, load
 
 EMBEDDER = "sentence-transformers/all-MiniLM-L6-v2"
-SIGNATURE = "text -> answer"
 
 
-class PlainPrompt(dspy.Adapter):
-    def __init__(self, model: SmallModel, problem: Problem) -> None:
-        super().__init__()
-        self._model, self._problem, self._lock = model, problem, threading.Lock()
+def one_at_a_time(model: SmallModel, problem: Problem) -> PlainPrompt:
+    lock = threading.Lock()
 
-    def __call__(self, _lm, *, demos, inputs, **_):
-        with self._lock:
-            return [{"answer": self._model.answer(self._problem, demos, [inputs["text"]])[0]}]
+    def complete(demos: list[Example], text: str) -> str:
+        with lock:
+            return model.answer(problem, demos, [text])[0]
+
+    return PlainPrompt(complete)
 
 
 def same(example, prediction, _trace=None) -> bool:
@@ -76,8 +76,8 @@ def main(data: Path, seed: int) -> None:
     model, scores = SmallModel(data / "answers.db"), defaultdict(list)
     for task in LABELS:
         problem = sample(data, task, seed, model.token_of)
-        train = [dspy.Example(one).with_inputs("text") for one in problem.train]
-        dspy.configure(lm=dspy.BaseLM("smollm2"), adapter=PlainPrompt(model, problem))
+        train = dspy_examples(problem.train)
+        dspy.configure(lm=dspy.BaseLM("smollm2"), adapter=one_at_a_time(model, problem))
         for method in (ours, no_demos, random_search, knn_few_shot):
             model.calls = model.tokens = 0
             with contextlib.redirect_stdout(io.StringIO()), contextlib.redirect_stderr(io.StringIO()):

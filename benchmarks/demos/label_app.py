@@ -11,15 +11,19 @@ SOCKET = "BENCHMARK_MODEL_SOCKET"
 app = meshnode.App()
 
 
+async def complete(demos: list[dict[str, str]], text: str) -> str:
+    reader, writer = await asyncio.open_unix_connection(os.environ[SOCKET])
+    try:
+        writer.write(json.dumps({"demos": demos, "text": text}).encode())
+        writer.write_eof()
+        return (await reader.read()).decode()
+    finally:
+        writer.close()
+
+
 @app.program("label")
 def label():
     async def classify(inputs, state=None):
-        reader, writer = await asyncio.open_unix_connection(os.environ[SOCKET])
-        try:
-            writer.write(json.dumps({"demos": (state or {}).get("demos", []), "text": inputs["text"]}).encode())
-            writer.write_eof()
-            return {"answer": (await reader.read()).decode()}
-        finally:
-            writer.close()
+        return {"answer": await complete((state or {}).get("demos", []), inputs["text"])}
 
     return classify

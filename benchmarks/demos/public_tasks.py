@@ -9,6 +9,7 @@ train_SearchCreativeWork_full.json
                      sonos/nlu-benchmark, 2017-06-custom-intent-engines/ Snips (Coucke et al. 2018)
 
 The first four have one-token labels, and shaped the design of the searches. In the last two, the model writes a line.
+`clinc40` is CLINC150 again, with more labels than a short prompt has demos.
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 LABELS = {"clinc": 12, "banking": 6, "trec": 5, "sst": 2}  # in a problem, by task
+MANY_LABELS = {"clinc40": 40}
 INSTRUCTIONS = {
     "disfl": "Rewrite each question without the speaker's slip.",
     "snips": "Extract the type and the name of the work that each request is about.",
@@ -49,23 +51,24 @@ class Problem(NamedTuple):
         return INSTRUCTIONS.get(self.task) or f"Label each text with one of: {', '.join(self.labels)}."
 
 
-def sample(folder: Path, task: str, seed: int, token_of: Callable[[str], int]) -> Problem:
+def sample(folder: Path, task: str, seed: int, token_of: Callable[[str], int], train: int = TRAIN) -> Problem:
     """Draw a problem. Its labels differ in their first token, so that one token is a whole answer."""
     rng = random.Random(f"{task}/{seed}")
     short = {text.strip(): answer for text, answer in _rows(folder, task) if len(text.split()) <= MAX_WORDS}
     labels: list[str] = []
-    if task in LABELS:
+    label_count = (LABELS | MANY_LABELS).get(task)
+    if label_count:
         short = {text: label.lower().replace("_", " ") for text, label in short.items()}
         frequent = sorted(label for label, count in Counter(short.values()).items() if count >= MIN_PER_LABEL)
         rng.shuffle(frequent)
-        labels = sorted([*{token_of(label): label for label in frequent}.values()][: LABELS[task]])
+        labels = sorted([*{token_of(label): label for label in frequent}.values()][:label_count])
         short = {text: label for text, label in short.items() if label in labels}
-    drawn = rng.sample([{"text": text, "answer": own} for text, own in short.items()], TRAIN + TEST)
-    return Problem(task, seed, tuple(labels), drawn[:TRAIN], drawn[TRAIN:])
+    drawn = rng.sample([{"text": text, "answer": own} for text, own in short.items()], train + TEST)
+    return Problem(task, seed, tuple(labels), drawn[:train], drawn[train:])
 
 
 def _rows(folder: Path, task: str) -> Iterator[tuple[str, str]]:
-    if task == "clinc":
+    if task in ("clinc", "clinc40"):
         splits = json.loads((folder / "data_full.json").read_bytes())
         yield from (row for name in ("train", "val", "test") for row in splits[name])
     elif task == "banking":

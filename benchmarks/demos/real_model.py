@@ -16,7 +16,8 @@ import json
 import math
 import os
 import tempfile
-from contextlib import AsyncExitStack
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack, asynccontextmanager, closing
 from pathlib import Path
 from statistics import fmean, stdev
 
@@ -30,7 +31,7 @@ from tests.support.waiting import until
 METHODS = ("select", "optimize")
 RIVALS = {"none": "no demos", "set": "a random set", "search": "random search"}
 SEEDS = (101, 102, 103, 104)  # development uses seeds from 0
-T_95 = {1: 12.706, 2: 4.303, 3: 3.182, 4: 2.776, 5: 2.571}  # by degrees of freedom
+T_95 = {1: 12.706, 2: 4.303, 3: 3.182, 4: 2.776, 5: 2.571, 6: 2.447}  # by degrees of freedom
 TIMEOUT_S = 3600.0
 
 
@@ -54,6 +55,30 @@ class ModelServer:
             for (_, waiting), answer in zip(batch, answers, strict=True):
                 waiting.write(answer.encode())
                 waiting.close()
+
+
+@asynccontextmanager
+async def serving(server: ModelServer) -> AsyncIterator[None]:
+    """Serve the model to `label_app`, in this process and in the workers that it starts later."""
+    with tempfile.TemporaryDirectory() as folder:
+        os.environ[label_app.SOCKET] = f"{folder}/model"
+        with closing(await asyncio.start_unix_server(server.serve, f"{folder}/model", backlog=4096)):
+            yield
+
+
+@asynccontextmanager
+async def three_nodes() -> AsyncIterator[meshnode.Node]:
+    """Run `label_app` on three nodes, and yield the first."""
+    async with AsyncExitStack() as stack:
+        folder = stack.enter_context(tempfile.TemporaryDirectory())
+        os.environ["MESHNODE_RUNS"] = f"sqlite:///{folder}/runs.db"
+        nodes: list[meshnode.Node] = []
+        for name in "abc":
+            seed = [one.ready["gossip"] for one in nodes[:1]]
+            config = meshnode.Config(name=name, port=0, http=False, workers=1, seeds=seed, gossip_profile="wan")
+            nodes.append(await stack.enter_async_context(meshnode.Node(config, app=f"{label_app.__name__}:app")))
+        await until(lambda: sum(bool(one.slots) for one in nodes[0].members()) == len(nodes), "the workers")
+        yield nodes[0]
 
 
 async def measure(node: meshnode.Node, server: ModelServer, problem: Problem, method: str) -> dict:
@@ -87,12 +112,20 @@ def paired(differences: list[float]) -> str:
     return f"{fmean(differences):+.1f} ± {margin:.1f}, loses {sum(one < -0.01 for one in differences)}"
 
 
+def means(rows_by_task: dict[str, list[dict]], name: str) -> dict[str, float]:
+    """Average a column over the seeds of each task."""
+    return {task: fmean(row[name] for row in rows) for task, rows in rows_by_task.items()}
+
+
+def cells(by_task: dict[str, float]) -> str:
+    listed = ", ".join(f"{task} {value:.1f}" for task, value in by_task.items())
+    return f"{listed}; mean {fmean(by_task.values()):.1f}"
+
+
 def report(method: str, rows_by_task: dict[str, list[dict]]) -> None:
     """Print each task's means over its seeds, and the paired differences across the tasks."""
     for name in ("score", *RIVALS, "calls", "tokens", "served"):
-        means = {task: fmean(row[name] for row in rows) for task, rows in rows_by_task.items()}
-        cells = ", ".join(f"{task} {mean:.1f}" for task, mean in means.items())
-        print(f"{method}, {RIVALS.get(name, name)}: {cells}; mean {fmean(means.values()):.1f}")
+        print(f"{method}, {RIVALS.get(name, name)}: {cells(means(rows_by_task, name))}")
     for rival, title in RIVALS.items() if len(rows_by_task) > 1 else ():
         gains = [fmean(row["score"] - row[rival] for row in rows) for rows in rows_by_task.values()]
         print(f"{method} over {title}: {paired(gains)}")
@@ -102,19 +135,10 @@ async def run(data: Path, tasks: list[str], seeds: list[int], test: int) -> None
     server = ModelServer(SmallModel(data / "answers.db"))
     problems = [sample(data, task, seed, server.model.token_of) for seed in seeds for task in tasks]
     rows: dict[str, dict[str, list[dict]]] = {method: {task: [] for task in tasks} for method in METHODS}
-    async with AsyncExitStack() as stack:
-        folder = stack.enter_context(tempfile.TemporaryDirectory())
-        os.environ.update({label_app.SOCKET: f"{folder}/model", "MESHNODE_RUNS": f"sqlite:///{folder}/runs.db"})
-        stack.callback((await asyncio.start_unix_server(server.serve, f"{folder}/model", backlog=4096)).close)
-        nodes: list[meshnode.Node] = []
-        for name in "abc":
-            seed = [one.ready["gossip"] for one in nodes[:1]]
-            config = meshnode.Config(name=name, port=0, http=False, workers=1, seeds=seed, gossip_profile="wan")
-            nodes.append(await stack.enter_async_context(meshnode.Node(config, app=f"{label_app.__name__}:app")))
-        await until(lambda: sum(bool(one.slots) for one in nodes[0].members()) == len(nodes), "the workers")
+    async with serving(server), three_nodes() as node:
         for problem in (one._replace(test=one.test[:test]) for one in problems):
             for method in METHODS:
-                rows[method][problem.task].append(await measure(nodes[0], server, problem, method))
+                rows[method][problem.task].append(await measure(node, server, problem, method))
     for method in METHODS:
         report(method, rows[method])
 

@@ -1,7 +1,7 @@
 """SmolLM2 with a few-shot prompt, fast enough for one CPU core. Needs torch, safetensors and tokenizers<1.
 
 A model server would compute each prompt on its own. Here the prompts of a batch form a tree of tokens, so that a shared
-prefix is computed once. Answers are saved, so a benchmark can be resumed.
+prefix is computed once. Answers are saved for each model, so a benchmark can be resumed.
 """
 
 from __future__ import annotations
@@ -106,8 +106,9 @@ class SmallModel:
     calls, tokens: the prompts so far, and their tokens.
     """
 
-    def __init__(self, answers: Path) -> None:
-        folder = Path(snapshot_download(MODEL, allow_patterns=["*.json", "model.safetensors"]))
+    def __init__(self, answers: Path, name: str = MODEL) -> None:
+        self._name = name
+        folder = Path(snapshot_download(name, allow_patterns=["*.json", "model.safetensors"]))
         tokenizer = Tokenizer.from_file(str(folder / "tokenizer.json"))
         self._encode = lru_cache(20_000)(lambda text: tuple(tokenizer.encode(text).ids))
         self._decode = tokenizer.decode
@@ -133,7 +134,7 @@ class SmallModel:
         for start in range(0, len(missing), BATCH):
             batch = missing[start : start + BATCH]
             for prompt, answer in zip(batch, self._complete(prefix, batch, problem.labels), strict=True):
-                self._saved.execute("INSERT OR IGNORE INTO answers VALUES (?, ?)", (_key(prompt), answer))
+                self._saved.execute("INSERT OR IGNORE INTO answers VALUES (?, ?)", (self._key(prompt), answer))
         return [self._lookup(prompt) for prompt in prompts]
 
     def _complete(self, prefix: Tokens, prompts: Sequence[Tokens], labels: Sequence[str]) -> list[str]:
@@ -173,8 +174,11 @@ class SmallModel:
         return bool(written) and (not last or "\n" in last or len(written) == MAX_ANSWER_TOKENS)
 
     def _lookup(self, prompt: Tokens) -> str | None:
-        row = self._saved.execute("SELECT label FROM answers WHERE prompt = ?", (_key(prompt),)).fetchone()
+        row = self._saved.execute("SELECT label FROM answers WHERE prompt = ?", (self._key(prompt),)).fetchone()
         return row and row[0]
+
+    def _key(self, prompt: Tokens) -> bytes:
+        return hashlib.sha256(repr((self._name, prompt)).encode()).digest()
 
 
 def _first(tokens: int, cache: Cache) -> Cache:
@@ -188,7 +192,3 @@ def _after(token: int, tokens: Tokens) -> Tokens:
 
 def _common(one: Tokens, other: Tokens) -> int:
     return next((at for at, (a, b) in enumerate(zip(one, other, strict=False)) if a != b), min(len(one), len(other)))
-
-
-def _key(prompt: Tokens) -> bytes:
-    return hashlib.sha256(repr(prompt).encode()).digest()

@@ -1,0 +1,132 @@
+"""Test scores of `demos.select(k="auto")` on SmolLM2-360M, beside DSPy's default random search and `LabeledFewShot`.
+
+    python -m benchmarks.demos.auto_size DATA [--tasks trec clinc40] [--seeds 201 202] [--methods none auto]
+
+DATA is as for `real_model`. Each method only chooses demos; the same code then tests them, with the same prompt,
+decoding and metric. Needs torch, safetensors and tokenizers<1, and about a CPU-hour for each seed.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import contextlib
+import io
+import json
+from collections import defaultdict
+from collections.abc import Sequence
+from pathlib import Path
+
+import dspy
+
+from benchmarks.demos import label_app
+from benchmarks.demos.baselines import VALIDATION, accuracy
+from benchmarks.demos.plain_prompt import SIGNATURE, PlainPrompt, dspy_examples, plain_examples
+from benchmarks.demos.public_tasks import INSTRUCTIONS, LABELS, MANY_LABELS, Example, Problem, sample
+from benchmarks.demos.real_model import TIMEOUT_S, ModelServer, cells, means, paired, serving, three_nodes
+from benchmarks.demos.small_model import SmallModel
+from meshnode.core.logs import configure_logs
+from meshnode.evaluation.metrics import exact
+
+MODEL = "HuggingFaceTB/SmolLM2-360M-Instruct"
+TASKS = (*LABELS, *MANY_LABELS, *INSTRUCTIONS)
+SEEDS = (201,)
+TRAIN = 160
+TEST = 100
+LABELED_DEMOS = 64
+
+Row = dict[str, float]
+
+
+async def no_demos(_problem: Problem) -> list[Example]:
+    return []
+
+
+async def random_search(problem: Problem) -> list[Example]:
+    def metric(example: dspy.Example, prediction: dspy.Prediction, _trace: object = None) -> float:
+        return exact(example.toDict(), prediction.toDict())
+
+    def search() -> list[Example]:
+        train = dspy_examples(problem.train)
+        # The threads do not change the result. They let the server batch a whole validation set.
+        optimizer = dspy.BootstrapFewShotWithRandomSearch(metric, num_threads=VALIDATION)
+        best = optimizer.compile(dspy.Predict(SIGNATURE), trainset=train[VALIDATION:], valset=train[:VALIDATION])
+        return plain_examples(best.demos)
+
+    with contextlib.redirect_stdout(io.StringIO()), contextlib.redirect_stderr(io.StringIO()):
+        return await asyncio.to_thread(search)
+
+
+async def labeled_few_shot(problem: Problem) -> list[Example]:
+    program = dspy.LabeledFewShot(k=LABELED_DEMOS).compile(
+        dspy.Predict(SIGNATURE), trainset=dspy_examples(problem.train)
+    )
+    return plain_examples(program.demos)
+
+
+async def auto(problem: Problem) -> list[Example]:
+    async with three_nodes() as node:
+        chosen = await node.demos.select("label", problem.train, k="auto", seed=problem.seed, task_timeout_s=TIMEOUT_S)
+    assert chosen.decided == "mesh", chosen.reason
+    print(problem.task, problem.seed, "sizes", chosen.sizes, flush=True)
+    return chosen.demos
+
+
+METHODS = {"none": no_demos, "search": random_search, "labeled": labeled_few_shot, "auto": auto}
+
+
+async def measure(server: ModelServer, problem: Problem, method: str) -> Row:
+    """Return the test score, the calls and prompt tokens of the search, and the prompt tokens of each later call."""
+    model = server.model
+    server.problem = problem
+    model.calls = model.tokens = 0
+    demos = await METHODS[method](problem)
+    async with server.idle:
+        row: Row = {"demos": len(demos), "calls": model.calls, "tokens": model.tokens}
+        row["score"] = accuracy(model, problem, demos, problem.test)
+        row["served"] = (model.tokens - row["tokens"]) / len(problem.test)
+    print(problem.task, problem.seed, method, json.dumps(row), flush=True)
+    return row
+
+
+def report(rows: dict[str, dict[str, list[Row]]]) -> None:
+    """Print each task's means over its seeds, and the paired differences across the tasks."""
+    for method, rows_by_task in rows.items():
+        for name in ("score", "demos", "calls", "tokens", "served"):
+            print(f"{method}, {name}: {cells(means(rows_by_task, name))}")
+    ours = means(rows.get("auto", {}), "score")
+    if len(ours) < 2:
+        return
+    for rival, rows_by_task in rows.items():
+        if rival != "auto":
+            theirs = means(rows_by_task, "score")
+            print(f"auto over {rival}: {paired([ours[task] - theirs[task] for task in ours])}")
+
+
+async def run(data: Path, tasks: Sequence[str], seeds: Sequence[int], methods: Sequence[str], test: int) -> None:
+    server = ModelServer(SmallModel(data / "answers.db", MODEL))
+    adapter = PlainPrompt(lambda demos, text: asyncio.run(label_app.complete(demos, text)))
+    dspy.configure(lm=dspy.BaseLM("smollm2"), adapter=adapter)
+    problems = [sample(data, task, seed, server.model.token_of, TRAIN) for seed in seeds for task in tasks]
+    rows: dict[str, dict[str, list[Row]]] = {method: defaultdict(list) for method in methods}
+    async with serving(server):
+        for problem in (one._replace(test=one.test[:test]) for one in problems):
+            for method in methods:
+                rows[method][problem.task].append(await measure(server, problem, method))
+    report(rows)
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("data", type=Path)
+    parser.add_argument("--tasks", nargs="+", choices=TASKS, default=TASKS)
+    parser.add_argument("--seeds", nargs="+", type=int, default=SEEDS)
+    parser.add_argument("--methods", nargs="+", choices=METHODS, default=list(METHODS))
+    parser.add_argument("--test", type=int, default=TEST, help="test examples to use")
+    options = parser.parse_args()
+    configure_logs("error")
+    asyncio.run(run(options.data, options.tasks, options.seeds, options.methods, options.test))
+
+
+if __name__ == "__main__":
+    main()
