@@ -4,6 +4,8 @@ figures        messages, bytes, virtual time and CPU of a round: `python -m benc
 real_model     test scores on a real model: `python -m benchmarks.demos.real_model DATA`
 dspy_peers     the same for a DSPy module, beside DSPy's optimizers
 auto_size      `k="auto"` beside DSPy's default search: `python -m benchmarks.demos.auto_size DATA`
+timing         time and calls beside DSPy's default search: `python -m benchmarks.demos.timing`
+fleets         runs and time by the size and shape of the mesh: `python -m benchmarks.demos.fleets`
 public_tasks   their tasks
 small_model    their model
 plain_prompt   their DSPy adapter
