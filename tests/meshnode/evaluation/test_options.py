@@ -126,7 +126,8 @@ async def test_node_validates_arguments_like_the_client():
     ("declared", "request_type"), [(EvaluateOptions, EvaluationRequest), (OptimizeOptions, OptimizationRequest)]
 )
 def test_every_declared_option_has_a_default(declared, request_type):
-    assert declared.__annotations__.keys() - {"budget"} == set(request_type.__struct_fields__) - {"is_limit_given"}
+    derived = {"is_limit_given", "chooses_size"}  # from max_demos
+    assert declared.__annotations__.keys() - {"budget"} == set(request_type.__struct_fields__) - derived
 
 
 def test_budget_is_an_alias_of_dollars_in_evaluate_and_of_trials_in_optimize():
