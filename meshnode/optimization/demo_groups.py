@@ -69,6 +69,12 @@ class DemoGroups:
         first = set({str(self.demos[index][label]): index for index in reversed(ranked)}.values())
         return sorted(ranked, key=lambda index: index not in first)
 
+    def without_first(self, count: int) -> DemoGroups:
+        """Return the groups without the first `count` of `demos`. Each keeps its most typical one, which is skipped."""
+        removed = set(sorted(index for group in self.groups for index in group[1:])[:count])
+        groups = [[index for index in group if index not in removed] for group in self.groups]
+        return DemoGroups(self.demos, sorted(groups, key=len, reverse=True))
+
     def preferring(self, better: Mapping[int, Example], count: int) -> DemoGroups:
         """Return groups of these replacements, by index. Other groups stay only as far as `count` demos need them."""
         replaced = [kept for group in self.groups if (kept := [index for index in group if index in better])]

@@ -42,6 +42,15 @@ def test_it_takes_the_fewest_demos_that_cover_the_labels(nodes, labels, size):
     assert world.runs <= estimated_runs(160, nodes, "auto") - 64, "the examples have every output, so no teacher runs"
 
 
+@pytest.mark.sweep
+@pytest.mark.parametrize("seed", range(4))
+def test_rare_labels_are_scored_so_that_a_list_without_them_loses(seed):
+    common = labeled(104, 16)
+    rare = [{"text": f"note {number} on rare{number % 4}", "answer": f"rare{number % 4}"} for number in range(12)]
+    _, chosen = select(1, [*common, *rare], seed=seed, test_share=0)
+    assert len({demo["answer"] for demo in chosen.demos}) == 20
+
+
 @pytest.mark.slow
 def test_it_beats_a_fixed_number_in_a_fraction_of_the_runs():
     fixed = World(3, program=knows_shown_labels)
