@@ -22,6 +22,7 @@ FLEETS: dict[str, tuple[list[int], float, Tolerance]] = {
     "2 hosts, and one 10 times as slow": ([8] * 3, 10, None),
     "3 hosts": ([8] * 3, 1, None),
     "4 hosts": ([8] * 4, 1, None),
+    "4 hosts, and one 30 times as slow": ([8] * 5, 30, None),
     "10 hosts": ([8] * 10, 1, None),
     "10 hosts, --tolerate 0": ([8] * 10, 1, 0),
     "10 hosts, --tolerate max": ([8] * 10, 1, "max"),

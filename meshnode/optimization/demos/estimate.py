@@ -130,4 +130,5 @@ def estimated_runs(
         scored = ladder_examples(examples - tested - sources, sources, limit)
         distinct = scored * len(ladder.usual_sizes(sources))
     copies = (2 if scores_vary else 1) * liars + 1
-    return SETUP_RUNS * nodes + sources + copies * distinct + 2 * tested
+    # A source runs once, unless helpers that may lie run it for a slow node.
+    return SETUP_RUNS * nodes + copies * (sources + distinct) + 2 * tested

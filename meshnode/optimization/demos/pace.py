@@ -27,13 +27,16 @@ def is_too_slow(peer: str, run_s: Mapping[str, float], slots: Mapping[str, int],
     return copies * runs / runs_per_s + max(faster.values()) < TAIL * own_s
 
 
-def helpers_for(peer: str, run_s: Mapping[str, float], slots: Mapping[str, int], runs: int) -> set[str]:
-    """Return the validators that would make so many runs of this one's much sooner than it does."""
+def helper_teams(
+    peer: str, run_s: Mapping[str, float], slots: Mapping[str, int], runs: int, copies: int
+) -> list[list[str]]:
+    """Divide the validators that would make so many runs much sooner than this one into `copies` teams, or none."""
 
     def total_s(one: str) -> float:
         return math.ceil(runs / max(1, slots[one])) * (run_s.get(one) or run_s.get(peer) or 1.0)
 
-    return {one for one in slots if HELPER_SPEEDUP * total_s(one) < total_s(peer)}
+    faster = sorted(one for one in slots if HELPER_SPEEDUP * total_s(one) < total_s(peer))
+    return [faster[first::copies] for first in range(copies)] if len(faster) >= copies else []
 
 
 def is_overdue(waited_s: float, run_s: Mapping[str, float]) -> bool:

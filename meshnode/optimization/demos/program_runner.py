@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
 from itertools import cycle
 from typing import Any, NamedTuple, TypeAlias
@@ -29,6 +29,7 @@ from meshnode.evaluation.scheduler.node_tracker import Distributed
 from meshnode.mesh import Mesh
 from meshnode.optimization.demo_kinds import MAX_SET_BYTES, fitting
 from meshnode.optimization.demos.estimate import max_liars, run_limit, search_budget
+from meshnode.optimization.demos.helper_runs import NO_HELPERS, Helpers, run_with_help
 from meshnode.optimization.demos.provenance import demo_json, encode_demo
 from meshnode.optimization.demos.result import TriedSize
 from meshnode.optimization.demos.round_data import RoundData, needs_teacher
@@ -105,7 +106,7 @@ class CandidateRunner:
         raise self._failure(error)
 
     async def demos(
-        self, indices: Sequence[int], until: float, helpers: Collection[str] = ()
+        self, indices: Sequence[int], until: float, helpers: Helpers = NO_HELPERS
     ) -> list[tuple[bytes, bytes]]:
         """Return a (demo, trace) pair for each of these sources: a run that scored well, or else the bare example.
 
@@ -208,7 +209,7 @@ class CandidateRunner:
             runs = [run for position, run in enumerate(runs) if position not in found]
 
     async def _attempts(
-        self, examples: Sequence[Mapping[str, Any]], until: float, helpers: Collection[str]
+        self, examples: Sequence[Mapping[str, Any]], until: float, helpers: Helpers
     ) -> list[_Attempt | None]:
         """Run the program on examples. None: the run failed, did not end in time, or would add nothing."""
         task, evaluations = self._task, self.evaluations
@@ -227,7 +228,7 @@ class CandidateRunner:
 
         async def run(given: Sequence[Mapping[str, Any]], state: bytes | None, metric: str) -> list[Row | None]:
             calls = [Call.of(example, state) for example in given]
-            running = evaluations.run(calls, helpers=helpers, metric=metric, keep_results=True, good_examples=probes)
+            running = run_with_help(evaluations, calls, helpers, metric=metric, keep_results=True, good_examples=probes)
             await finishes(running, until)
             rows = (evaluations.rows.get(call.key) for call in calls)
             return [row if row and row.error is None and isinstance(row.prediction, Mapping) else None for row in rows]

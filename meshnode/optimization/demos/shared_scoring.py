@@ -102,6 +102,7 @@ class SharedScoring:
     """One validator's part in the scoring. Create it once the round's candidates are fixed.
 
     gone: returns the validators that are not worth waiting for. run_s: returns the time of a run at each validator.
+    stalled: the validators that took so long that others have made their runs.
     """
 
     def __init__(
@@ -126,6 +127,7 @@ class SharedScoring:
         self._pending: dict[Run, _Pending] = {}
         self._excluded: set[str] = set()
         self._unwanted: set[Run] = set()  # started ahead of the search, which has not wanted them yet
+        self.stalled: set[str] = set()
         self.liars = state.rules.tolerated(self._round)
         self._max_unwanted = self._share_of_ahead_budget()
         runner.queue.holds_back = self._is_too_slow
@@ -213,7 +215,8 @@ class SharedScoring:
             return
         now = self._clock()
         deadline = now + GRACE_S + MAX_SLOWDOWN * max(now - started, self._runner.queue.longest_s)
-        self._excluded.update(peer for peer in waiting if now >= deadlines.setdefault(peer, deadline))
+        self.stalled.update(peer for peer in waiting if now >= deadlines.setdefault(peer, deadline))
+        self._excluded |= self.stalled
 
     def _start_request(self, peer: str, runs: list[Run]) -> asyncio.Task[None]:
         pending = [self._pending[run] for run in runs]

@@ -16,8 +16,8 @@ import asyncio
 import contextlib
 import secrets
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Any
+from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
+from typing import Any, TypeVar
 
 import msgspec
 import structlog
@@ -50,14 +50,17 @@ from meshnode.core.node_identity import verify
 from meshnode.core.text.redaction import hide_in_text
 from meshnode.errors import InvalidInput, MeshError, MeshTimeout, StorageError, Unreachable
 from meshnode.mesh import Mesh
+from meshnode.optimization.demos.helper_runs import Helpers
 from meshnode.optimization.demos.journal import SignedMessageLog, SignedMessages
-from meshnode.optimization.demos.pace import helpers_for, is_overdue
+from meshnode.optimization.demos.pace import helper_teams, is_overdue
 from meshnode.optimization.demos.program_runner import CandidateRunner, finishes
 from meshnode.optimization.demos.progress import RoundProgress, progress_in
 from meshnode.optimization.demos.round_spec import RoundSpec
 from meshnode.optimization.demos.shared_scoring import MAX_SLOWDOWN, POLL_S, SharedScoring
 from meshnode.optimization.demos.vote_message import VoteMessage
 from meshnode.recovery import Reason
+
+T = TypeVar("T")
 
 TICK_S = 0.05
 TIMING = Timing(timeout=20, growth=5, resend=6, deadline=1 << 30)  # the round's own deadline ends it
@@ -148,7 +151,8 @@ class Validator:
     async def scoring(self) -> SharedScoring | None:
         """Return this node's part in the scoring, or None if that does not begin soon. Raises InvalidInput."""
         try:
-            await asyncio.wait_for(self._candidates_closed.wait(), POLL_S)
+            async with asyncio.timeout(POLL_S):  # `wait_for` can swallow a cancellation in Python 3.11
+                await self._candidates_closed.wait()
         except TimeoutError:
             return None
         if self.state is None or self._loop_time() >= self.end:
@@ -249,12 +253,14 @@ class Validator:
             raise self.error
 
     def _awaited(self) -> set[str]:
-        """Return the validators that have yet to contribute to this phase, and are not known to be gone."""
+        """Return the validators that have yet to contribute to this phase, and are neither gone nor stalled."""
         state = self._current_state()
         committed = {one.node_id for one in state.commitments}
         if state.phase == "reveals":
             return committed - {one.node_id for one in state.reveals} - self._gone
-        return state.validators.keys() - (state.submitted if state.phase == "candidates" else committed) - self._gone
+        contributed = state.submitted if state.phase == "candidates" else committed
+        stalled = set() if self._scoring is None else self._scoring.stalled
+        return state.validators.keys() - contributed - self._gone - stalled
 
     def _paces(self) -> dict[str, float]:
         """Return the time of a run at each validator, as far as it is known."""
@@ -265,7 +271,9 @@ class Validator:
 
     async def _submit(self, state: RoundState, signed: SignedMessages) -> None:
         if signed.submission is None:
-            signed.submission = await self._candidates(state)
+            signed.submission = await self._during("candidates", self._candidates(state))
+            if signed.submission is None:
+                return
             await asyncio.to_thread(self._signed_log.add, signed.submission)
         own = signed.submission
         is_large = any(len(one.demo) > own.max_demo_bytes for one in own.candidates)
@@ -278,9 +286,9 @@ class Validator:
         position = order.index(self.me)
         most = candidates_each(len(order))
         mine = self.bench.data.share(position, len(order), most)
-        helpers: set[str] = set()
-        if not state.rules.tolerated(the_round):  # a liar could otherwise write the candidates of others
-            helpers = helpers_for(self.me, self._paces(), self.task.slots, len(mine)) - self._gone
+        slots = {peer: count for peer, count in self.task.slots.items() if peer == self.me or peer not in self._gone}
+        teams = helper_teams(self.me, self._paces(), slots, len(mine), state.rules.tolerated(the_round) + 1)
+        helpers = Helpers(teams, self._straggler_deadline())
         found = await self.bench.demos(mine, self._phase_deadline("candidates"), helpers)
         found = list(dict.fromkeys([*found, *self.bench.data.backups(position, len(order), the_round.f)]))[:most]
         limit = (SubmitLarge if self.task.is_upgraded else Submit).max_bytes
@@ -294,7 +302,10 @@ class Validator:
         the_round = state.round
         if signed.reveal is None:
             merged = state.merged
-            ranked, salt = await self.score(merged), secrets.token_bytes(SALT_BYTES)
+            ranked = await self._during("commitments", self.score(merged))
+            if ranked is None:
+                return
+            salt = secrets.token_bytes(SALT_BYTES)
             reveal: Reveal = Ranking(self.me, set_digest(merged), (), salt, ranked=ranked)
             if not isinstance(state, RankedRoundState):
                 scores = (to_fixed(ranked[0].score) if one in ranked[0].demos else 0 for one in range(len(merged)))
@@ -319,11 +330,19 @@ class Validator:
         await finishes(scoring.finish(), until)
         return ranking
 
+    async def _during(self, phase: Phase, work: Coroutine[Any, Any, T]) -> T | None:
+        """Return the result of a phase's work. If the round goes on without this node, cancel it and return None."""
+        task = asyncio.create_task(work)
+        task.add_done_callback(lambda _: self._changed.set())
+        self._background.append(task)
+        await self._wait(task.done, self.end, lambda: self._current_state().phase != phase)
+        return None if task.cancel() else task.result()
+
     async def _pass(self, phase: Phase) -> None:
         """Wait for a phase to end. Propose to proceed if a quorum has waited long, or only for dead validators."""
         until, quorum = self._phase_deadline(phase), self._current_state().round.quorum
         await self._wait(lambda: (state := self._current_state()).phase != phase or state.spoken >= quorum, self.end)
-        until = min(until, self._loop_time() + STRAGGLER_S + MAX_SLOWDOWN * (self._loop_time() - self._started))
+        until = min(until, self._straggler_deadline())
         while self._current_state().phase == phase:
             await self._wait(lambda: self._current_state().phase != phase, until, lambda: not self._awaited())
             if self._current_state().phase == phase:
@@ -450,6 +469,10 @@ class Validator:
     def _phase_deadline(self, phase: Phase) -> float:
         now = self._loop_time()
         return now + max(0.0, self.end - now) * PHASE_TIMEOUT_FRACTION[phase]
+
+    def _straggler_deadline(self) -> float:
+        now = self._loop_time()
+        return now + STRAGGLER_S + MAX_SLOWDOWN * (now - self._started)
 
     async def _wait(
         self, condition: Callable[[], bool], until: float, other: Callable[[], bool] = lambda: False

@@ -1,11 +1,14 @@
 """How the scoring follows the validators' slots and speeds, in virtual time."""
 
+import asyncio
 import random
 from types import SimpleNamespace
 
 import pytest
 
 from consensus.selection.choice import Weights
+from meshnode.core.serialization import pack, unpack
+from meshnode.evaluation.scheduler.messages import RunTask, TaskError, TaskReply
 from meshnode.optimization.demos import selection_run
 from meshnode.optimization.demos.estimate import estimated_runs
 from meshnode.optimization.demos.shared_scoring import TakeRuns
@@ -28,7 +31,7 @@ def world_of(slots, slowdown=1, seed=0):
 @pytest.mark.sweep
 @pytest.mark.parametrize(
     ("k", "hosts", "slots", "slowdown"),
-    [("auto", 2, 1, 1), ("auto", 2, 8, 30), (4, 2, 1, 1), (4, 2, 8, 30), ("auto", 4, 8, 30), ("auto", 4, 1, 1)],
+    [(k, hosts, *last) for k in ("auto", 4) for hosts in (2, 4) for last in ((1, 1), (8, 30))],
 )
 def test_a_small_or_slow_host_does_not_set_the_pace(k, hosts, slots, slowdown):
     train = labeled(160) if k == "auto" else TRAIN
@@ -36,11 +39,55 @@ def test_a_small_or_slow_host_does_not_set_the_pace(k, hosts, slots, slowdown):
     without.select(train, k)
     chosen = beside.select(train, k)
     assert len(chosen.proof.validators) == hosts + 1
-    # A host is given 5 s for its first run. If it may lie, it also makes its own candidates.
-    waited_s = 8 if hosts < 4 else beside.began["commitments"] - beside.began["candidates"]
-    assert beside.seconds - waited_s < 1.2 * without.seconds
+    assert beside.seconds - 8 < 1.2 * without.seconds  # a host is given 5 s for its first run
     assert beside.meshes[-1].runs < 0.12 * beside.runs
     assert max(beside.scoring_runs.values()) == (1 if hosts < 4 else 2)
+
+
+@pytest.mark.sweep
+@pytest.mark.parametrize("fault", ["forges", "fails", "stalls"])
+def test_a_lying_helper_cannot_write_or_block_the_candidates_of_a_small_host(fault):
+    honest, world = (World(4, 1.0, [8, 8, 8, 1], knows_shown_labels) for _ in range(2))
+    small = world.meshes[-1].me.node_id
+    serve = world.meshes[0].handlers[RunTask]
+    lies = []
+
+    async def lie(task, caller):
+        if caller.peer != small:
+            return await serve(task, caller)
+        lies.append(task)
+        if fault == "stalls":
+            await asyncio.Event().wait()
+        if fault == "fails":
+            return TaskReply(error=TaskError("ValueError", "a lie"))
+        return TaskReply(pack({**unpack(task.example), "why": "a lie"}), 1.0)
+
+    def proposed(one):
+        return {own.demo for own in one.select(labeled(80), 4, runs=40).proof.candidates if own.node_id == small}
+
+    world.meshes[0].serve(RunTask, lie)
+    assert proposed(world) == proposed(honest) != set()
+    assert lies
+
+
+def test_a_host_that_is_too_late_with_its_candidates_does_not_delay_the_scoring():
+    world = world_of([8] * 5, slowdown=100)
+    rng = random.Random(0)
+    world.program = lambda *given: {**knows_shown_labels(*given), "why": rng.random()}  # so helpers never agree
+    chosen = world.select(TRAIN, "auto")
+    assert world.meshes[-1].me.node_id not in {one.node_id for one in chosen.proof.candidates}
+    assert world.began["decided"] - world.began["commitments"] < 15
+    assert world.runs <= estimated_runs(len(TRAIN), 5, "auto", scores_vary=True)
+
+
+def test_a_host_that_stalls_during_the_scoring_is_waited_for_only_once():
+    def run_s(host):
+        return 200.0 if host == 4 and "commitments" in world.began else 1.0
+
+    world = World(5, run_s, [8] * 5, knows_shown_labels)
+    chosen = world.select(labeled(160), "auto")
+    assert (chosen.decided, chosen.held_out.score) == ("mesh", 100)
+    assert world.seconds < 45
 
 
 @pytest.mark.slow
