@@ -90,8 +90,10 @@ def select(
     """
     from meshnode.cli.common.output_files import check_outputs
     from meshnode.cli.evaluate.clients import program_client
+    from meshnode.core.logs import is_new_warning
     from meshnode.evaluation.table_export import plain
-    from meshnode.optimization.demos.request import sampled, selection_request, uncovered_labels
+    from meshnode.optimization.demos.label_coverage import uncovered_labels
+    from meshnode.optimization.demos.request import sampled, selection_request
 
     metric, *others = metrics or ("exact",)
     if others:
@@ -112,8 +114,9 @@ def select(
         print_status(
             f"the data is large, so the selection uses a random {len(train):,} of its {len(examples):,} examples"
         )
-    if notice := uncovered_labels(train, options["k"], "-k auto"):
+    if notice := uncovered_labels(train, options["k"]):
         print_status(f"warning: {notice}")
+        is_new_warning(notice)  # marks it as shown, so that a client in this process does not log it too
     if estimate := _estimate(program, len(train), options, node):
         _print_estimate(estimate, options.get("tolerate"))
     if dry_run:

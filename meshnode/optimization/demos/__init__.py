@@ -15,8 +15,10 @@ Two or three nodes hold the same round with f = 0, which tolerates crashes only.
     messages          the requests between nodes
     shared_scoring    divides the scoring runs among the validators
     pace              finds the validators that are too slow or too small for a task
+    helper_runs       has faster validators make the runs for such a validator's candidates
     scoring_runs      a run, and the ranking that follows from the outcomes
     tried_sizes       the score and the cost of each number of demos
+    label_coverage    warns of labels that get no demo
     estimate          the number of runs
     sizing            fits a selection to its budget
     provenance        checks candidates against the training set

@@ -13,6 +13,7 @@ import structlog
 
 from consensus.selection.agreement import Rules
 from consensus.selection.choice import Weights
+from meshnode.core.logs import is_new_warning
 from meshnode.core.text.json_text import from_json, to_common_json
 from meshnode.core.text.suggestions import other_case
 from meshnode.errors import InvalidInput
@@ -36,8 +37,8 @@ from meshnode.evaluation.state_loading import state_as_object
 from meshnode.mesh import Mesh
 from meshnode.optimization import ladder
 from meshnode.optimization.data_split import find_inputs
-from meshnode.optimization.demo_groups import label_field
 from meshnode.optimization.demos.estimate import TEST_SHARE
+from meshnode.optimization.demos.label_coverage import uncovered_labels
 from meshnode.optimization.demos.progress import RoundProgress
 from meshnode.optimization.demos.provenance import demo_json
 from meshnode.optimization.demos.round_data import can_be_demo
@@ -62,7 +63,6 @@ log = structlog.get_logger("meshnode.demos")
 KIND = "selection"
 COLUMNS = "columns"  # in a run's settings: the program's name for each column in another letter case
 INSPECTION_PART = 0.1  # of a deadline, at most
-MIN_PER_LABEL = 3  # examples, on average; rarer values are more likely free answers than labels
 
 _TOLERATE = Rule(
     lambda given: given in (None, "max") or (type(given) is int and 0 <= given < 2**63), 'an integer from 0, or "max"'
@@ -208,26 +208,11 @@ async def prepare(
     inputs = find_inputs(renamed(examples, columns), described.inputs, None)
     for gap in described.gaps if request.budget_usd is not None and request.run is None else ():
         log.warning(f"the budget cannot cover {gap}")
-    if request.run is None and (notice := uncovered_labels(examples, request.k, 'k="auto"')):
+    notice = uncovered_labels(examples, request.k) if request.run is None else ""
+    if notice and is_new_warning(notice):
         log.warning(notice)
     details = {NAME: request.name, INPUTS: list(inputs.names), COLUMNS: columns or None}
     return PreparedRun(KIND, program, identity, details)
-
-
-def uncovered_labels(examples: Sequence[Mapping[str, Any]], k: DemoCount, auto_option: str) -> str:
-    """Return a warning if the examples have more labels than k, or else "". auto_option: how its reader writes that."""
-    most = k if isinstance(k, int) else ladder.TOP
-    if (field := label_field(examples)) is None:
-        return ""
-    labels = len({str(example[field]) for example in examples})
-    if not most < labels <= len(examples) / MIN_PER_LABEL:
-        return ""
-    remedy = (
-        f"{auto_option} chooses the number of demos, up to {ladder.TOP}"
-        if most < ladder.TOP
-        else "raise k to cover them"
-    )
-    return f"{field!r} has {labels} different values, so at least {labels - most} of them get no demo; {remedy}"
 
 
 def renamed(examples: Sequence[Mapping[str, Any]], columns: Mapping[str, str]) -> list[dict[str, Any]]:

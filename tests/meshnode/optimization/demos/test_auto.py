@@ -10,8 +10,9 @@ from meshnode.errors import InvalidInput, MeshError
 from meshnode.optimization.demo_kinds import MAX_SET_BYTES
 from meshnode.optimization.demos import of_proof
 from meshnode.optimization.demos.estimate import estimated_runs
+from meshnode.optimization.demos.label_coverage import uncovered_labels
 from meshnode.optimization.demos.provenance import encode_demo
-from meshnode.optimization.demos.request import selection_request, uncovered_labels
+from meshnode.optimization.demos.request import selection_request
 from meshnode.optimization.demos.round_data import RoundData
 from meshnode.optimization.demos.round_spec import RoundSpec
 from meshnode.programs.adapters import Predictor
@@ -163,18 +164,25 @@ def test_more_labels_than_demos_are_reported_before_any_run(caplog):
     world = World(1, program=knows_shown_labels)
     logged = []
     world.on_run = lambda: logged.append(caplog.text)
-    world.select(labeled(30, 5), 3)
-    assert "has 5 different values" in logged[0]
+    world.select(labeled(30, 7), 3)  # a process logs each warning once, and no other test has this one
+    assert "has 7 different values" in logged[0]
     assert 'k="auto"' in logged[0]
 
 
+def test_labels_that_are_too_rare_to_be_scored_are_reported_if_they_get_no_demo():
+    rare = [{"text": f"a note on {name}", "answer": name} for name in ("rare", "rarer")]
+    _, chosen = select(1, [*labeled(28, 4), *rare])
+    assert len(chosen.demos) == 4
+    assert "lack 2 of the 6 values of 'answer'" in chosen.warning
+
+
 def test_more_labels_than_the_longest_list_are_reported():
-    assert "at least 36 of them get no demo; raise k" in uncovered_labels(labeled(400, 100), "auto", "-k auto")
+    assert "at least 36 of them get no demo; raise k" in uncovered_labels(labeled(400, 100), "auto")
 
 
 @pytest.mark.parametrize(("labels", "k"), [(16, 16), (16, "auto"), (100, 8)])
 def test_covered_labels_and_free_answers_are_not_reported(labels, k):
-    assert uncovered_labels(labeled(160, labels), k, "-k auto") == ""
+    assert uncovered_labels(labeled(160, labels), k) == ""
 
 
 @pytest.mark.parametrize("option", [{"k": "all"}, {"k": 2.5}, {"tolerate": -1}, {"tolerate": "f"}, {"tolerate": True}])
