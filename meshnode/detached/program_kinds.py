@@ -183,7 +183,8 @@ async def _select(engine: Engine, run: Resumption) -> Selection:
     options: dict[str, Any] = {**run.options, "run": run.record.run_id, "store": run.store}
 
     def on_progress(progress: RoundProgress) -> None:
-        live.details = {"round": plain(progress), "waiting": None if progress.phase == "local" else progress.reason}
+        waiting = None if progress.phase in ("local", "decided") else progress.reason
+        live.details = {"round": plain(progress), "waiting": waiting}
         live.done = max(live.done, SEARCH_PERCENT * progress.scored // max(1, progress.candidates))
 
     chosen = await engine.demos.select(run.record.spec.program, run.examples, on_progress=on_progress, **options)

@@ -319,7 +319,7 @@ async def _build_space(
     )
     if not space.axes and not reflects:
         raise InvalidInput(
-            "nothing to optimize: allow demos (max_demos), or give instructions, variables or models to try"
+            "nothing to optimize: set max_demos above 0, or give instructions, variables or models to try"
         )
     return space, test, inputs
 

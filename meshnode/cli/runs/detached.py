@@ -102,7 +102,7 @@ def print_run_status(status: Mapping[str, Any], *, as_json: bool) -> None:
     print_pairs(
         {
             **{key: status[key] for key in ("run", "name", "status", "reason") if status[key]},
-            "done": f"{status['done']} of {status['total']}" if status["total"] else status["done"],
+            "done": _format_done(status),
             **{name: value for name, value in figures.items() if value},
             "coordinator": status["owner"],
             "copies": " and ".join(copies) if len(copies) > 1 else f"one copy, in the run store of {copies[0]}",
@@ -110,6 +110,12 @@ def print_run_status(status: Mapping[str, Any], *, as_json: bool) -> None:
     )
     if status["status"] == "paused" and status.get("unconfirmed_usd"):
         print_status(explain_unconfirmed(status["unconfirmed_usd"]))
+
+
+def _format_done(status: Mapping[str, Any]) -> str:
+    if status.get("unit") == "percent":
+        return f"{status['done']}%"
+    return f"{status['done']} of {status['total']}" if status["total"] else str(status["done"])
 
 
 def format_score(status: Mapping[str, Any]) -> str | None:

@@ -103,7 +103,7 @@ def describe(progress: RoundProgress) -> str:
         case "invited":
             return f"inviting validators: {progress.spoken} responded{note}"
         case "candidates":
-            return f"candidates: {progress.candidates} from {of} validators{note}"
+            return f"making candidates: {progress.candidates} from {of} validators{note}"
         case "commitments":
             done = progress.scored / max(1, progress.candidates)
             return f"scoring {progress.candidates} candidates: {done:.0%} of the runs, {of} validators are done{note}"
