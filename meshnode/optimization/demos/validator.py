@@ -121,7 +121,7 @@ class Validator:
         self._logged: tuple[RoundState, RoundProgress] | None = None
         self._inbox: asyncio.Queue[tuple[str, Message]] = asyncio.Queue(INBOX)
         self._changed = asyncio.Event()
-        self._background: list[asyncio.Task[None]] = []
+        self._background: list[asyncio.Task[Any]] = []
         self._send_tasks: set[asyncio.Task[None]] = set()
         self._in_flight: Counter[str] = Counter()  # by peer
 
