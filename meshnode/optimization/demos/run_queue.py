@@ -84,6 +84,11 @@ class RunQueue:
         self._notify()
         return given
 
+    def require_queued(self) -> None:
+        """Make the queued calls here, instead of holding them back for others."""
+        self._required.update(self._queued)
+        self._notify()
+
     async def wait_for(self, calls: Sequence[Call], wait_s: float | None) -> None:
         """Wait until these calls have finished or were handed over, or for so long. Raises as `evaluate` does."""
         with contextlib.suppress(TimeoutError):

@@ -9,7 +9,8 @@ need not agree on anything to share the work: where their searches diverge, only
 
 A validator with idle slots takes runs that are still queued at others, which then refer requesters to it. If there are
 none, it starts its share of the runs that the search will probably want next. A much slower validator leaves its runs
-to the others (`pace`). Timing thus decides who makes a run, but not which outcomes the search sees.
+to the others (`pace`), unless they are idle and still take none, as when they have made those runs already. Timing thus
+decides who makes a run, but not which outcomes the search sees.
 
 A run that has started is waited for, because repeating it would cost money, and add load to a mesh that is busy. Only
 up to f validators may be passed over, so that a dishonest one cannot stall the round.
@@ -43,6 +44,7 @@ from meshnode.optimization.demos.scoring_runs import Outcome, Positions, Run
 POLL_S = 1.0  # a validator responds after this long, with the outcomes that it has
 REQUEST_S = 30.0
 MAX_ERRORS = 5  # in a row, before a validator's runs go to the others
+TAKE_S = 3 * POLL_S  # within this time, idle validators have taken all runs that they can
 GRACE_S = 10.0
 MAX_SLOWDOWN = 5.0  # relative to the others, after the grace period
 BLOCK = 4  # examples in a row that go to the same validators, whose model server has their prompt's prefix
@@ -130,7 +132,7 @@ class SharedScoring:
         self.stalled: set[str] = set()
         self.liars = state.rules.tolerated(self._round)
         self._max_unwanted = self._share_of_ahead_budget()
-        runner.queue.holds_back = self._is_too_slow
+        runner.queue.holds_back = lambda: self._is_too_slow(self._me)
 
     async def score(
         self,
@@ -142,6 +144,7 @@ class SharedScoring:
         self._pending = {run: _Pending(self._order(run)) for run in runs}
         self._unwanted -= self._pending.keys()
         started = self._clock()
+        faster_busy_at = started
         deadlines: dict[str, float] = {}
         requests: set[asyncio.Task[None]] = set()
         filling = [asyncio.create_task(self._fill_slots(ahead))] if self._spec.slots else []
@@ -151,6 +154,10 @@ class SharedScoring:
                     if new := [run for run in own if peer not in self._pending[run].asked]:
                         requests.add(self._start_request(peer, new))
                 self._exclude_stalled(assigned.keys(), started, deadlines)
+                if not all(map(self._is_too_slow, assigned)):
+                    faster_busy_at = self._clock()
+                elif self._me in assigned and self._clock() - faster_busy_at > TAKE_S:
+                    self._runner.queue.require_queued()
                 done, _ = await asyncio.wait([*requests, *filling], timeout=POLL_S, return_when=asyncio.FIRST_COMPLETED)
                 requests -= done
                 for request in done:
@@ -277,15 +284,16 @@ class SharedScoring:
         """Give idle slots the queued runs of other validators, or else runs ahead of the search, until cancelled."""
         queue = self._runner.queue
         queue.add(())  # starts its evaluation, which counts the slots
-        exhausted = {self._me}
+        retry_at = {self._me: math.inf}  # failed and disputed runs are queued later than the others
         while True:
             await asyncio.sleep(0)  # lets this node's own runs reach the queue
             if queue.spare_slots > 0:
-                others = {peer: runs for peer, runs in self._awaited().items() if peer not in exhausted}
+                now = self._clock()
+                others = {peer: runs for peer, runs in self._awaited().items() if retry_at.get(peer, now) <= now}
                 if others:
                     peer = max(others, key=lambda one: len(others[one]) / max(1, self._spec.slots.get(one, 1)))
                     if not await self._take(peer, others[peer]):
-                        exhausted.add(peer)
+                        retry_at[peer] = self._clock() + POLL_S
                     continue
                 self._run_ahead(ahead)
             await queue.changed(POLL_S / 4)
@@ -323,10 +331,10 @@ class SharedScoring:
         distinct = ahead_budget(self._runner.data.size, run_limit(self._round.n, self.liars, self._spec.runs))
         return (self.liars + 1) * distinct * slots[self._me] // sum(slots.values())
 
-    def _is_too_slow(self) -> bool:
+    def _is_too_slow(self, validator: str) -> bool:
         skipped = self._skipped()
         run_s = {peer: seconds for peer, seconds in self._run_s().items() if peer not in skipped}
-        return is_too_slow(self._me, run_s, self._spec.slots, len(self._pending), self.liars + 1)
+        return is_too_slow(validator, run_s, self._spec.slots, len(self._pending), self.liars + 1)
 
 
 def missing_reports(outcomes: Sequence[Outcome], liars: int) -> int:

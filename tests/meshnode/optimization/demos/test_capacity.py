@@ -2,6 +2,7 @@
 
 import asyncio
 import random
+from itertools import accumulate
 from types import SimpleNamespace
 
 import pytest
@@ -88,6 +89,25 @@ def test_a_host_that_stalls_during_the_scoring_is_waited_for_only_once():
     chosen = world.select(labeled(160), "auto")
     assert (chosen.decided, chosen.held_out.score) == ("mesh", 100)
     assert world.seconds < 45
+
+
+@pytest.mark.parametrize("run_s", [(5, 20, 20), (5, 5, 20)])
+def test_a_slow_host_does_not_hold_back_the_repetition_of_a_failed_run(run_s):
+    spans = []
+
+    def timed(host):
+        spans.append((world.loop.time(), world.loop.time() + run_s[host]))
+        return run_s[host]
+
+    def program(example, state):
+        if not state.get("demos"):
+            raise ValueError("cannot parse the response")
+        return knows_shown_labels(example, state)
+
+    world = World(3, timed, [8] * 3, program)
+    assert world.select(TRAIN, "auto").sizes[-1].failed == 16
+    busy_until = accumulate((end for _, end in spans), max)
+    assert max(start - end for (start, _), end in zip(spans[1:], busy_until, strict=False)) < 6
 
 
 @pytest.mark.slow
