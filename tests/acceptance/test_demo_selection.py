@@ -41,7 +41,8 @@ def start_hosts(machines, vendor):
 def test_a_shipped_selection_pauses_at_its_budget_and_survives_its_coordinator(machines, vendor):
     first = start_hosts(machines, vendor)
     others = machines[1:]
-    first("demos select paid train.jsonl -k 4 --app colors:app --detach --name pick --budget-usd 0.02")
+    output = first("demos select paid train.jsonl -k 4 --app colors:app --detach --name pick --budget-usd 0.02")
+    assert output.count("get no demo") == 1
     paused = wait_until(lambda: (now := first.json("runs status pick"))["status"] == "paused" and now, "the pause")
     assert 0.01 < paused["spent_usd"] <= 0.02
     first("runs resume pick --budget-usd 5")
@@ -51,6 +52,7 @@ def test_a_shipped_selection_pauses_at_its_budget_and_survives_its_coordinator(m
     assert chosen["held_out"]["established"]
     assert others[0]("demos verify demos.json").startswith("holds: 4 demos")
     assert "selection" in others[1]("runs list")
+    assert "100%" in others[0]("runs status pick")
     assert "held-out score" in others[1]("runs show pick")
 
 

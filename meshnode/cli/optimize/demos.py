@@ -142,7 +142,8 @@ def select(
     scores = [*found["scores"], *(one["score"] for one in found.get("sizes", ()))]
     if not any(scores) and given.warning is None:
         print_status(
-            f"no run with demos scored above 0; does {program!r} receive its state, which holds the "
+            "warning: every run scored 0, so this result means nothing; give more examples. "
+            f"If that does not help, does {program!r} receive its state, which holds the "
             "demos, through load_state(state) or an argument `state`? If so, check its output: "
             f"meshnode eval {program} DATA --metric {metric}"
         )
@@ -234,6 +235,7 @@ def _print_estimate(estimate: dict[str, int], asked: int | str | None) -> None:
     print_status(
         f"estimate: up to {runs:,} program runs on {estimate['nodes']} of the mesh's nodes"
         + (f", or {most:,} if repeating a run can change its score" if most > runs else "")
+        + "; more if runs fail"
     )
     if liars:
         least = estimate["runs_without_checks"]

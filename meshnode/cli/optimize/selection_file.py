@@ -50,11 +50,14 @@ def read_selection(file: Path) -> Selection:
     kinds = {"hosts": dict[str, str], "inputs": list[str], "held_out": HeldOut | None, "sizes": list[TriedSize]}
     try:
         data = file.read_bytes().removeprefix(codecs.BOM_UTF8)
-        proof, content = msgspec.json.decode(data, type=Proof), msgspec.json.decode(data)
+        content = msgspec.json.decode(data, type=dict)
+        proof = msgspec.json.decode(data, type=Proof) if "certificate" in content else None
         about = msgspec.convert(msgspec.convert(content.get("metadata", {}), dict).get(SELECTION, {}), dict)
         unsigned = {name: msgspec.convert(about[name], kind) for name, kind in kinds.items() if name in about}
     except UNDECODABLE as error:
-        raise InvalidInput(f"{file} is not a proof: {error}; a selection by one node alone has none") from None
+        raise InvalidInput(f"{file} is not a proof: {error}; give a file that `demos select --out` wrote") from None
+    if proof is None:
+        raise InvalidInput(f"{file} is not a proof; only demos that several nodes have selected have one")
     chosen = of_proof(proof)
     if content.get("demos", chosen.demos) != chosen.demos or not _has_demos(content, chosen):
         raise InvalidInput(f"the demos in {file} differ from those that its proof selects")

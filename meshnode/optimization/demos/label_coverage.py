@@ -11,7 +11,7 @@ from meshnode.optimization.demo_groups import label_field
 from meshnode.optimization.demos.round_spec import DemoCount
 
 MIN_PER_LABEL = 2  # examples, on average; rarer values are more likely free answers than labels
-MIN_EVIDENCE = 2 * ladder.MARGIN  # examples besides their labels' own demos; about half of them are scored
+MIN_EVIDENCE = 3 * ladder.MARGIN  # examples besides their labels' own demos; about a third of them are scored
 
 
 def uncovered_labels(examples: Sequence[Mapping[str, Any]], k: DemoCount) -> str:
@@ -26,15 +26,21 @@ def uncovered_labels(examples: Sequence[Mapping[str, Any]], k: DemoCount) -> str
     return f'{problem}; -k auto (k="auto" in Python) chooses the number of demos, up to {ladder.TOP}'
 
 
-def untested_labels(examples: Sequence[Mapping[str, Any]], demos: int) -> str:
-    """After a search that chose so many demos, report that the labels beyond them were too rare to affect a score."""
+def untested_labels(examples: Sequence[Mapping[str, Any]], train: Sequence[Mapping[str, Any]], demos: int) -> str:
+    """After a search that chose so many demos, report that the labels beyond them were too rare to affect a score.
+
+    train: the examples that are not held out.
+    """
     field, counts = _label_counts(examples)
-    rarest = counts[demos:]
-    if not (demos and rarest) or sum(rarest) - len(rarest) >= MIN_EVIDENCE:
+    if not (demos and counts):
+        return ""
+    covered = min(demos, len({str(example[field]) for example in train}))
+    rarest = counts[covered:]
+    if not rarest or sum(rarest) - len(rarest) >= MIN_EVIDENCE:
         return ""
     return (
-        f"the demos lack {len(rarest)} of the {len(counts)} values of {field!r}, with too few examples to tell "
-        f"whether that matters; give more examples, or set k to {len(counts)}"
+        f"the demos lack {len(rarest)} of the {len(counts)} values of {field!r}; "
+        "give more examples of the rare ones, so that the scores show whether they need a demo"
     )
 
 

@@ -106,7 +106,7 @@ def describe(progress: RoundProgress) -> str:
             return f"making candidates: {progress.candidates} from {of} validators{note}"
         case "commitments":
             done = progress.scored / max(1, progress.candidates)
-            return f"scoring {progress.candidates} candidates: {done:.0%} of the runs, {of} validators are done{note}"
+            return f"scoring: {done:.0%} of the runs, {of} validators are done{note}"
         case "reveals":
             best = "" if progress.best is None else f", search score {100 * progress.best:.2f}"
             return f"scores revealed: {of} validators{best}"

@@ -10,7 +10,7 @@ from meshnode.errors import InvalidInput, MeshError
 from meshnode.optimization.demo_kinds import MAX_SET_BYTES
 from meshnode.optimization.demos import of_proof
 from meshnode.optimization.demos.estimate import estimated_runs
-from meshnode.optimization.demos.label_coverage import uncovered_labels
+from meshnode.optimization.demos.label_coverage import uncovered_labels, untested_labels
 from meshnode.optimization.demos.provenance import encode_demo
 from meshnode.optimization.demos.request import selection_request
 from meshnode.optimization.demos.round_data import RoundData
@@ -83,7 +83,7 @@ def test_a_list_that_overflows_the_context_is_halved(context, size):
     assert len(chosen.demos) == size
     assert chosen.held_out.failed == 0
     assert [one.failed for one in chosen.sizes] == [16 * (one.demos > context) for one in chosen.sizes]
-    assert chosen.warning == "64 demos failed on every example: ValueError: the prompt is too long"
+    assert chosen.warning == "with 64 demos, every example failed: ValueError: the prompt is too long"
 
 
 def test_missing_a_minimum_quality_is_not_the_result_that_no_demos_are_needed():
@@ -108,6 +108,7 @@ def test_little_data_leaves_examples_to_score_on(count):
     world, chosen = select(3, labeled(count, 2))
     assert sizes_of(chosen)[0] <= max(1, count // 2)
     assert count < 12 or chosen.score == 100
+    assert ("both the demo and scored" in chosen.warning) == (count == 1)
     assert world.runs <= estimated_runs(count, 3, "auto")
 
 
@@ -174,6 +175,11 @@ def test_labels_that_are_too_rare_to_be_scored_are_reported_if_they_get_no_demo(
     _, chosen = select(1, [*labeled(28, 4), *rare])
     assert len(chosen.demos) == 4
     assert "lack 2 of the 6 values of 'answer'" in chosen.warning
+
+
+def test_a_label_whose_only_example_is_held_out_is_reported():
+    train = labeled(120, 4)
+    assert "lack 1 of the 5 values" in untested_labels([*train, {"text": "a note", "answer": "rare"}], train, 64)
 
 
 def test_more_labels_than_the_longest_list_are_reported():
