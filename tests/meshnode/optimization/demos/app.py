@@ -50,7 +50,8 @@ def paid() -> Callable[..., dict[str, Any]]:
     """Like "color", but each run pays for a request."""
 
     def run(inputs: Mapping[str, Any], session: Any = None, state: Any = None) -> dict[str, Any]:
-        session.models.chat("gpt-4o", str([inputs, state]), max_tokens=5)
+        # The mock vendor bills 400 tokens for any prompt, and a budget reserves one for each byte.
+        session.models.chat("gpt-4o", str([inputs, state]).ljust(400), max_tokens=5)
         return color()(inputs, session, state)
 
     return run
