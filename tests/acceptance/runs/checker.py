@@ -99,7 +99,7 @@ def charges_of(world, run):
 
 def _faults_of(world, run):
     """Return the faults that happened while a run was spending."""
-    ends = (one.responded_at if one.responded_at < math.inf else one.at for one in charges_of(world, run))
+    ends = (one.ended_at if one.ended_at < math.inf else one.at for one in charges_of(world, run))
     last_at = max(ends, default=math.inf) + DURABLE_S
     faults = (_backdated(world, one) if one.kind in KILLS else one for one in world.faults)
     return [one for one in faults if one.run in (None, run) and one.at < last_at and run.submitted_at < one.until]

@@ -24,6 +24,7 @@ class Charge:
     at: float
     responded_at: float = math.inf
     source: str = ""  # the sender's IP address
+    ended_at: float = math.inf  # with its response, or when the caller hung up
 
 
 class Vendor:
@@ -67,6 +68,7 @@ class Vendor:
         if payer in self.flagged and int(number) % 3 == 2:
             return await whole(400, {"error": {"message": "flagged"}})(request, write)
         self.bill.append(charge := Charge(payer, prompt, tokens / TOKENS, time.monotonic(), source=request.source))
+        asyncio.current_task().add_done_callback(lambda _: setattr(charge, "ended_at", time.monotonic()))
         self.counts[payer] = position = self.counts[payer] + 1
         await asyncio.sleep(self._latency_s)
         while position > self.hold_after.get(payer, position):  # noqa: ASYNC110 - another thread changes it
