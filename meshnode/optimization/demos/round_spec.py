@@ -31,6 +31,8 @@ BOOTSTRAPPED = "mesh.bootstrapped"
 TRACED = "mesh.traced"
 #: Response key for the run's score.
 SCORED = "mesh.scored"
+#: Response key for the prediction, in place of the score if the caller has the metric.
+PREDICTED = "mesh.predicted"
 
 
 class RoundSpec(msgspec.Struct, frozen=True):
