@@ -9,6 +9,7 @@ from types import MappingProxyType
 from typing import Any, TypeAlias
 
 from meshnode.account import AccountRecorder, recorded_steps
+from meshnode.core.run_warnings import RunWarnings, active_warnings
 from meshnode.core.serialization import unpack
 from meshnode.errors import InvalidInput
 from meshnode.programs import script_state
@@ -136,6 +137,8 @@ class TaskRecorder:
         self._account = AccountRecorder() if task.accounted else None
         self._observer = None if task.options is None else TaskObserver(task.options)
         current_observer.set(self._observer)
+        self._warnings = RunWarnings()
+        active_warnings.set(self._warnings)
         self._started = time.perf_counter()
 
     def reply(
@@ -156,11 +159,11 @@ class TaskRecorder:
             account=account,
             scores=scored[1],
             observed=observed,
-            warnings=tuple(self._warnings()),
+            warnings=(*self._warnings, *self._differences()),
             batch=batch,
         )
 
-    def _warnings(self) -> Iterator[str]:
+    def _differences(self) -> Iterator[str]:
         """Yield the ways in which the run differed from the same code in one Python process."""
         if (program := self._program) is None:
             return
