@@ -25,10 +25,12 @@ from pydantic_core import to_jsonable_python
 from meshnode.errors import InvalidInput
 from meshnode.evaluation import metrics
 from meshnode.evaluation.metrics.results import measure
+from meshnode.evaluation.options import NO_METRIC
 from meshnode.integrations.dspy.codec import Classes, NotSerializable, decode, encode
 from meshnode.integrations.dspy.structure import named_predictors
-from meshnode.optimization.demos.round_spec import BOOTSTRAP, BOOTSTRAPPED, SCORED, TRACED
+from meshnode.optimization.demos.round_spec import BOOTSTRAP, BOOTSTRAPPED, PREDICTED, SCORED, TRACED
 from meshnode.optimization.dspy_state import AUGMENTED, CODED, demos_by_predictor, has_parts
+from meshnode.programs.tasks.observation import current_observer
 
 _PLAIN = (str, int, float, bool, type(None))
 
@@ -97,7 +99,8 @@ def demos_of(steps: Iterable[Step]) -> dict[str, dict[str, Any]]:
 class BootstrappedProgram:
     """Wraps a program so that each call is a teacher's run. The caller judges its score.
 
-    `(example's fields) -> {BOOTSTRAPPED: demo, TRACED: the run's steps, SCORED: its score}`.
+    `(example's fields) -> {BOOTSTRAPPED: demo, TRACED: the run's steps, SCORED: its score}`. Without a metric, PREDICTED
+    has the prediction instead of a score.
     """
 
     def __init__(
@@ -110,7 +113,7 @@ class BootstrappedProgram:
     ) -> None:
         self._module = module
         self._options = wanted
-        self._metric = _with_trace(metrics.find(wanted.metric, own_metrics))
+        self._metric = None if wanted.metric == NO_METRIC else _with_trace(metrics.find(wanted.metric, own_metrics))
         self._inputs_of = inputs_of
         self._context = context
 
@@ -124,10 +127,19 @@ class BootstrappedProgram:
             prediction = self._module(**inputs)
             trace = list(dspy.settings.trace)
             fields = prediction.toDict() if isinstance(prediction, dspy.Example) else prediction
-            score, _ = measure({"metric": lambda *pair: self._metric(*pair, trace)}, example, fields)
+            outcome = self._outcome(example, fields, trace)
         steps = [(name, _as_saved(given), _as_saved(made)) for name, given, made in steps_of(self._module, trace)]
         traced = [{"predictor": name, "inputs": given, "outputs": made} for name, given, made in steps if name]
-        return {BOOTSTRAPPED: demos_of(steps) or None, TRACED: traced, SCORED: score}
+        return {BOOTSTRAPPED: demos_of(steps) or None, TRACED: traced, **outcome}
+
+    def _outcome(self, example: Mapping[str, Any], prediction: Any, trace: list[Any]) -> dict[str, Any]:
+        metric = self._metric
+        if metric is None:
+            return {PREDICTED: prediction}
+        if (observer := current_observer.get()) is not None:
+            observer.start_scoring()
+        score, _ = measure({"metric": lambda *pair: metric(*pair, trace)}, example, prediction)
+        return {SCORED: score}
 
 
 def _as_saved(fields: Mapping[str, Any]) -> dict[str, Any]:
