@@ -40,7 +40,8 @@ def further_demos(space: Space) -> dict[str, Any]:
         if pool := fitting(rng.sample(distinct, len(distinct)), MAX_POOL_BYTES):
             found[NEAREST_EXAMPLES] = Retrieval(space.max_demos, list(space.retrieves_by), pool).to_json()
     if space.allows_larger:
-        larger = fitting([space.demos[index] for index in space.groups.by_rank()[:LARGER]], MAX_SET_BYTES)
+        indexes = (space.labeled_groups or space.groups).by_rank()[:LARGER]
+        larger = fitting([space.solved.get(index, space.demos[index]) for index in indexes], MAX_SET_BYTES)
         if len(larger) >= 2 * space.max_demos:
             found[LARGER_SET] = rng.sample(larger, len(larger))
     return found

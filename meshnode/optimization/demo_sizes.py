@@ -1,6 +1,6 @@
 """The first stage of a search with `max_demos="auto"`, which makes trials of the sizes of the `ladder`.
 
-    base -> teacher, if labeled demos are ignored -> the usual sizes -> smaller ones, below a size that always fails
+    base -> teacher, if a predictor lacks labels -> the usual sizes -> smaller ones, below a size that always fails
 
 The search's own strategy then varies everything else, with the demos that have won.
 """
@@ -19,6 +19,7 @@ from meshnode.optimization import ladder
 from meshnode.optimization.demo_kinds import NO_DEMOS
 from meshnode.optimization.mutation import bases_by_model
 from meshnode.optimization.search_space import Candidate, Space, State, Trial
+from meshnode.optimization.teacher import teacher_for
 from meshnode.programs.nearest_demos import demo_count
 from meshnode.programs.state_validation import MODEL
 
@@ -41,6 +42,11 @@ class DemoSizes:
     def top(self) -> int:
         """The length of the list, or the number of examples that the teacher gets for it."""
         return len(self._indexes)
+
+    @property
+    def has_teacher(self) -> bool:
+        """Whether a teacher's successful runs replace the list's examples."""
+        return self._space.teaches_first or not self._space.shows_labeled
 
     def fit_to(self, affordable: float) -> bool:
         """Shorten the list if a budget covers too few runs of it, and return whether it was shortened."""
@@ -80,9 +86,11 @@ class DemoSizes:
 
     def _in_rounds(self) -> Iterator[list[Candidate]]:
         demos = [self._space.demos[index] for index in self._indexes]
-        if not self._space.shows_labeled:
-            yield [Candidate(dict(self._space.base), note="teacher", collect=tuple(self._indexes))]
-            demos = ladder.longest_list(self._trials[-1].demos, _size_bytes)
+        if self.has_teacher:
+            yield [teacher_for(self._space, self._indexes)]
+            teacher = self._trials[-1]
+            completed = list((dict(zip(self._indexes, demos, strict=True)) | teacher.solved).values())
+            demos = ladder.longest_list(completed if self._space.shows_labeled else teacher.demos, _size_bytes)
         demos = ladder.shuffled_rungs(demos, self._rng)
         candidates = self.usual_candidates(demos)
         while candidates:

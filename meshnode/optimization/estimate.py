@@ -25,6 +25,7 @@ from meshnode.optimization.request import OptimizationRequest, PreparedSearch, m
 from meshnode.optimization.search_space import State
 from meshnode.optimization.state_precheck import predictors_of
 from meshnode.optimization.strategies import Overhead
+from meshnode.optimization.teacher import Teacher
 from meshnode.programs.adapters import Predictor
 from meshnode.programs.nearest_demos import demo_count
 from meshnode.programs.state_validation import MODEL
@@ -87,6 +88,9 @@ def _estimate(
     space, rng = search.space, random.Random(request.seed)
     lengths = _lengths(space.examples, rng)
     demo_lengths = _lengths(space.demos, rng) or lengths
+    if space.teaches_first:  # its demos have every field
+        fields = (name for one in predictors or () for name in (*one.inputs, *one.outputs))
+        demo_lengths = dict.fromkeys(fields, UNKNOWN_TOKENS * CHARACTERS_PER_TOKEN) | demo_lengths
     notes = [f"tokens are estimated from text lengths, with {UNKNOWN_TOKENS} for each field that is not in the data"]
     if not predictors:
         notes.append("each program run is taken to send one request; tool loops, retries and judges are not counted")
@@ -97,7 +101,10 @@ def _estimate(
         notes.append("each predictor is taken to run once; tool loops, retries and judges are not counted")
     if request.budget_usd is not None:
         notes.append("the budget is not counted; if it is too small for this, the search uses fewer examples")
-    if search.sizes is None:
+    if search.sizes is None and space.teaches_first:
+        states, others, overhead = _plan(search._replace(max_trials=search.max_trials - 1), rng)
+        overhead = overhead._replace(program_runs=overhead.program_runs + len(Teacher(space, request.options).indexes))
+    elif search.sizes is None:
         states, others, overhead = _plan(search, rng)
     else:
         states, others, overhead = _plan_with_sizes(search, search.sizes, request, rng)
@@ -137,7 +144,7 @@ def _estimate(
         high = fixed + extra + most * (each + growth) + longest
         usd = round(fixed + share * extra + least * each - saved, 6), round(high, 6)
     return OptimizationEstimate(
-        trials=others + 1,
+        trials=min(search.max_trials, others + 1 + space.teaches_first),
         train=len(space.demos),
         examples=size,
         test=test,
@@ -164,7 +171,7 @@ def _plan_with_sizes(
 ) -> _Plan:
     space = search.space
     candidates = [*sizes.usual_candidates(), *mutation.further_candidates(space)]
-    states = [space.base, *(one.state for one in candidates)][: search.max_trials]
+    states = [space.base, *(one.state for one in candidates)][: search.max_trials - space.teaches_first]
     later = _Plan([], 0, Overhead())
     if request.has_second_stage and len(states) < search.max_trials:
         rest = with_fixed_demos(space, candidates[0].state)
@@ -172,7 +179,7 @@ def _plan_with_sizes(
         if request.strategy != "gepa":
             trials = min(trials, size_of(rest) or trials)
         later = _plan(search._replace(space=rest, strategy=make_strategy(rest, request), max_trials=trials + 1), rng)
-    runs = later.overhead.program_runs + (0 if space.shows_labeled else sizes.top)
+    runs = later.overhead.program_runs + (sizes.top if sizes.has_teacher else 0)
     return _Plan(states + later.states[1:], len(states) - 1 + later.others, later.overhead._replace(program_runs=runs))
 
 

@@ -23,11 +23,20 @@ def starting_candidates(space: Space, rng: random.Random) -> list[Candidate]:
     """
     bases = bases_by_model(space)
     candidates = []
-    if space.groups is not None and space.shows_labeled:
+    if space.groups is not None and space.solved:
         demos = space.groups.typical(space.shown, rng)
-        candidates = [Candidate({**base, "demos": demos}, note="diverse demos") for base in bases]
-    candidates += [Candidate(base, note="base on another model") for base in bases if base != space.base]
+        candidates += [Candidate({**base, "demos": demos}, note="bootstrapped") for base in bases]
+    if space.groups is not None and space.shows_labeled:
+        demos = (space.labeled_groups or space.groups).typical(space.shown, rng)
+        candidates += [Candidate({**base, "demos": demos}, note="diverse demos") for base in bases]
+    if space.groups is None or not space.solved:  # otherwise they were tried before the teacher
+        candidates += other_models(space)
     return candidates + further_candidates(space)
+
+
+def other_models(space: Space) -> list[Candidate]:
+    """Return the base on each model but its own."""
+    return [Candidate(base, note="base on another model") for base in bases_by_model(space) if base != space.base]
 
 
 def further_candidates(space: Space) -> list[Candidate]:

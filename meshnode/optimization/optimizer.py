@@ -78,6 +78,7 @@ from meshnode.optimization.search_space import Candidate, Space, Trial, best_of,
 from meshnode.optimization.signal_check import SignalCheck
 from meshnode.optimization.state_precheck import saved_program, takes_no_state
 from meshnode.optimization.strategies import Beam, Bootstrap, Genetic, RandomSearch, Strategy
+from meshnode.optimization.teacher import Teacher, taught
 from meshnode.optimization.tradeoff import best_of_each_kind, trade_offs
 from meshnode.optimization.trial_runner import TrialRunner
 from meshnode.programs.state_validation import MODEL
@@ -141,9 +142,7 @@ class Optimizer:
         self._max_trials, self._first_budget_usd = search.max_trials, search.first_budget_usd
         self._known = {} if history is None else history.known
         self._run_id = uuid4().hex if run is None else run.run_id  # one account for all trials
-        self._runner = TrialRunner(
-            mesh, program, request, run, self._run_id, pinned, self._report_soon, self._space.rules
-        )
+        self._runner = TrialRunner(mesh, program, request, run, self._run_id, pinned, self._report_soon, self._space)
         size = len(self._space.examples)
         races = request.race and self._space.rules.races and getattr(self._strategy, "races", True)
         self._rule: Rule = getattr(self._strategy, "rule", _default_rule(self._space)) if races else score_all
@@ -240,14 +239,16 @@ class Optimizer:
         async def price() -> float:
             """Return the cost of one run of the base and one of the costliest model with demos."""
             examples = [space.examples[index] for index in order[:PRICED_EXAMPLES]]
-            demos = {"demos": [dict(one) for one in space.demos[: space.shown]]} if space.shown else {}
+            is_labeled = space.shows_labeled and not space.teaches_first
+            labeled = [] if space.teaches_first else [dict(one) for one in space.demos[: space.shown]]
+            demos = {"demos": labeled} if space.shown else {}
             states = [{**space.base, **demos, **({MODEL: model} if model else {})} for model in space.models or [""]]
             base = await self._runner.price(space.base, examples, 0, True, job)
-            taught = 0 if sizes and space.shows_labeled else space.shown
+            bootstrapped = 0 if sizes and is_labeled else space.shown
             others = [
-                await self._runner.price(one, examples, taught, space.shows_labeled, job)
+                await self._runner.price(one, examples, bootstrapped, is_labeled, job)
                 for one in states
-                if one != space.base
+                if one != space.base or space.teaches_first
             ]
             most = max([base, *others])
             # The longest list is not run, because it may overflow the context or use up the budget.
@@ -289,9 +290,7 @@ class Optimizer:
         await self._fit_to_budget()
         [start] = await self._try_all({0: Candidate(dict(self._space.base), note="base")})
         self._require_model_effect()
-        if self._sizes is not None:
-            start = await self._choose_size(self._sizes, start)
-            self._strategy = make_strategy(with_fixed_demos(self._space, start.candidate.state), self._request)
+        start = await self._prepare_demos(start)
         if isinstance(self._strategy, Gepa):
             context = self._mesh, self._program, self._request, self._runner
             has_budget = self._reserve.budget_usd is not None or self._job is not None
@@ -301,7 +300,21 @@ class Optimizer:
         if self._request.wait_out_outages:  # otherwise the caller sees the failed trials in the result
             self._require_success(self._trials())
             await self._repeat_early_failures()
-        await self._signal.check_trials(self._trials(), has_side_runs=isinstance(self._strategy, Gepa))
+        has_side_runs = isinstance(self._strategy, Gepa) or not self._space.shows_labeled  # only a teacher may have run
+        await self._signal.check_trials(self._trials(), has_side_runs=has_side_runs)
+
+    async def _prepare_demos(self, start: Trial) -> Trial:
+        """Run the stage that precedes the strategy, if any, and return the trial that the strategy starts from."""
+        if self._sizes is not None:
+            start = await self._choose_size(self._sizes, start)
+            space = with_fixed_demos(taught(self._space, self._trials()), start.candidate.state)
+        elif self._space.teaches_first:
+            await self._follow(Teacher(self._space, self._request.options), start)
+            space = taught(self._space, self._trials())
+        else:
+            return start
+        self._strategy = make_strategy(space, self._request)
+        return start
 
     async def _choose_size(self, sizes: DemoSizes, base: Trial) -> Trial:
         """Return the best trial among the sizes and the nearest examples. If costs count, their rules race these."""
@@ -491,12 +504,8 @@ class Optimizer:
         try:
             for number, candidate in candidates.items():
                 known = self._known.get(number)
-                evaluation = evaluations[number] = await self._runner.open(
-                    number,
-                    candidate.state,
-                    [self._space.demos[index] for index in candidate.collect] or self._space.examples,
-                    is_final=known is not None,
-                    keep_results=bool(candidate.collect),
+                evaluation = evaluations[number] = await self._runner.open_trial(
+                    number, candidate, is_final=known is not None
                 )
                 if known is None or (known.dropped and not has_ended):
                     self._running[number] = candidate, evaluation
@@ -584,9 +593,7 @@ class Optimizer:
             if trial.failed < trial.examples:
                 return
             candidate = trial.candidate
-            examples = [self._space.demos[index] for index in candidate.collect] or self._space.examples
-            options = {"retry_failed": True, "keep_results": bool(candidate.collect)}
-            evaluation = await self._runner.open(trial.number, candidate.state, examples, is_final=False, **options)
+            evaluation = await self._runner.open_trial(trial.number, candidate, retry_failed=True)
             try:
                 again = await self._run_in_full(trial.number, candidate, evaluation)
             finally:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 import hashlib
 import math
 import random
@@ -43,6 +44,7 @@ from meshnode.optimization.search_space import SEARCH_VERSION, Space, State, by_
 from meshnode.optimization.search_versions import SearchRules, rules_of
 from meshnode.optimization.state_precheck import check_candidates, check_models, shows_demos, takes_state
 from meshnode.optimization.strategies import Beam, Bootstrap, Genetic, RandomSearch, Strategy
+from meshnode.optimization.teacher import lacks_fields, unlabeled_steps
 from meshnode.programs.adapters import Predictor
 from meshnode.programs.nearest_demos import NEAREST_FORMAT, retrieval_in
 from meshnode.programs.state_validation import MODEL
@@ -54,8 +56,11 @@ MAX_TRIALS = "budget"  # the stored setting, under its name in earlier releases
 INPUTS, SEEN = "inputs", "seen_by_base"  # the stored `Inputs`
 ALLOWS_LARGER, FIRST_BUDGET = "larger_set", "first_budget_usd"  # stored, so that a resumed run tries the same kinds
 IGNORES_LABELED = "ignores_labeled_demos"  # stored for the same reason
+TRACED = "traced_predictors"  # likewise
+TEACHES_FIRST = "teaches_first"
 SAMPLING_LEVEL = 2  # the protocol level from which a node can take over a run of search version 5
 LADDER_LEVEL = 3  # the one from which it knows max_demos="auto"
+TEACHER_LEVEL = 3  # the one from which it knows search version 6
 MAX_SCORED = 1000  # of the examples that a search divides by itself; more would add cost, and little precision
 BUILT_IN = RandomSearch, Bootstrap, Beam, Genetic  # a plug-in's states may have any shape
 
@@ -187,7 +192,7 @@ async def prepare(
     stored = await stored_settings(request.run, request.runs) if isinstance(request.run, str) else None
     if request.chooses_size and version is not None:
         _require_ladder(mesh)
-    version = _version_for(mesh, version) if stored is None else int(stored.get(VERSION, 1))
+    version = _version_for(mesh, version, request) if stored is None else int(stored.get(VERSION, 1))
     if request.retrieve and not rules_of(version).races_kinds:
         raise InvalidInput("an earlier release started this run, or could take it over; upgrade, or leave out retrieve")
     if request.strategy == "gepa":
@@ -195,7 +200,10 @@ async def prepare(
     space, test, inputs = await _build_space(mesh, program, examples, request, pins, version, stored, check_s)
     strategy = make_strategy(space, request)
     is_built_in = type(strategy) in (*BUILT_IN, WithoutRepeats)
-    if (request.retrieve or request.chooses_size) and not (is_built_in or isinstance(strategy, Gepa)):
+    is_plugin = not (is_built_in or isinstance(strategy, Gepa))
+    if is_plugin:  # it proposes its own teacher, if any
+        space = dataclasses.replace(space, teaches_first=False)
+    if (request.retrieve or request.chooses_size) and is_plugin:
         remedy = "leave out retrieve" if request.retrieve else "give max_demos as a number"
         raise InvalidInput(f"the strategy {request.strategy!r} proposes its own candidates; {remedy}")
     if request.in_process is None:
@@ -216,6 +224,7 @@ async def prepare(
     details |= {ALLOWS_LARGER: True} if space.allows_larger else {}
     details |= {FIRST_BUDGET: budget_usd} if space.allows_larger or space.rules.samples else {}
     details |= {} if space.shows_labeled else {IGNORES_LABELED: True}
+    details |= {TRACED: list(space.traced), TEACHES_FIRST: space.teaches_first} if space.traced else {}
     if inputs is not None:
         details |= {INPUTS: list(inputs.names), SEEN: list(inputs.seen) or None}
     if pins and request.pin_variables and request.run is None:
@@ -279,12 +288,14 @@ async def _build_space(
     test = None if request.test is None else await read_all(request.test)
     rules, inputs, reflects = rules_of(version), None, request.strategy == "gepa"
     needs_train, predictors = max_demos > 0 or reflects, list[Predictor]()
+    has_inputs = False
     if rules.splits_by_inputs:
         if stored is not None:
             inputs = Inputs(stored[INPUTS], stored.get(SEEN, ()))
         else:
             taken, own_demos, predictors = await _describe(mesh, program, request, check_s)
             inputs = find_inputs([*scored, *(test or ())], taken, [base, {"demos": own_demos}])
+            has_inputs = not set(inputs.names).isdisjoint(taken or ())
         pool = [] if (retrieval := retrieval_in(base)) is None else retrieval.examples
         scored, training, test = _divide(scored, training, test, needs_train, request, inputs, pool, rules)
     else:
@@ -321,7 +332,24 @@ async def _build_space(
         raise InvalidInput(
             "nothing to optimize: set max_demos above 0, or give instructions, variables or models to try"
         )
+    if stored is not None:
+        space = dataclasses.replace(space, traced=stored.get(TRACED, ()), teaches_first=bool(stored.get(TEACHES_FIRST)))
+    elif has_groups and has_inputs and lacks_fields(training, predictors):
+        space = _with_teacher(space, predictors, request.max_trials)
     return space, test, inputs
+
+
+def _with_teacher(space: Space, predictors: Sequence[Predictor], max_trials: int) -> Space:
+    """Return a new run's space with the teacher that its predictors need. Warns if it cannot have one."""
+    steps = unlabeled_steps(predictors, {name for one in space.demos for name in one})
+    needed = max(1, len(space.models)) + 2  # each model's base, the teacher, and one set of its demos
+    if space.rules.teaches_steps:
+        traced = [one.name for one in predictors]
+        space = dataclasses.replace(space, traced=traced, teaches_first=bool(steps) and max_trials >= needed)
+    if steps and not space.teaches_first and max_trials > 1:
+        remedy = f"allow at least {needed} trials" if space.traced else "upgrade all nodes"
+        log.warning(f"the examples lack fields of {', '.join(steps)}, and no teacher can supply them; {remedy}")
+    return space
 
 
 async def _describe(
@@ -340,10 +368,12 @@ async def _describe(
     return described.get("inputs"), described.get("demos"), predictors
 
 
-def _version_for(mesh: Mesh, newest: int | None) -> int:
-    if newest is None:
-        return SEARCH_VERSION
-    return min([newest, *map(_newest_version_of, _nodes_of(mesh))])
+def _version_for(mesh: Mesh, newest: int | None, request: OptimizationRequest) -> int:
+    if newest is not None:
+        return min([newest, *map(_newest_version_of, _nodes_of(mesh))])
+    if callable(request.metric) and any(one.protocol_level < TEACHER_LEVEL for one in _nodes_of(mesh)):
+        return 5  # the teachers of their workers need a named metric
+    return SEARCH_VERSION
 
 
 def _require_ladder(mesh: Mesh) -> None:
@@ -361,7 +391,7 @@ def _nodes_of(mesh: Mesh) -> list[Member]:
 
 def _newest_version_of(node: Member) -> int:
     if node.format >= NEAREST_FORMAT:
-        return 5 if node.protocol_level >= SAMPLING_LEVEL else 4
+        return 6 if node.protocol_level >= TEACHER_LEVEL else 5 if node.protocol_level >= SAMPLING_LEVEL else 4
     return 3 if node.splits_by_inputs else 2
 
 

@@ -61,6 +61,9 @@ class Space:
     allows_larger: one candidate may exceed `max_demos`, which the user has not set.
     shows_labeled: False if only a teacher's demos reach the program's prompts, as with ReAct.
     chooses_size: the number of demos is chosen first. `max_demos` then only limits the nearest examples.
+    traced: the predictors whose calls a teacher records; if empty, its demos consist of the program's outputs.
+    teaches_first: a teacher runs before the strategy starts. solved: its demos, by index into `demos`. If there are
+    any, `groups` draws from them, and `labeled_groups` from the labeled examples.
     """
 
     base: State = field(default_factory=dict)
@@ -77,6 +80,10 @@ class Space:
     allows_larger: bool = False
     shows_labeled: bool = True
     chooses_size: bool = False
+    traced: Sequence[str] = ()
+    teaches_first: bool = False
+    solved: Mapping[int, Mapping[str, Any]] = field(default_factory=dict)
+    labeled_groups: DemoGroups | None = None
 
     @property
     def rules(self) -> SearchRules:
@@ -121,7 +128,8 @@ class Trial(msgspec.Struct, frozen=True, kw_only=True):
 
     score: 100 * the mean score, rounded to 2 places. That of a dropped trial is capped below its race's winner.
     examples: how many it was scored on. dropped: it left the race early, and cannot be the result.
-    demos: for a collecting trial, the solved examples with their predicted fields.
+    demos: for a collecting trial, the solved examples with their predicted fields. For a DSPy program with several
+    predictors, each is {predictor: fields}. sources: their indices into `Space.demos`, if `Space.traced` is set.
     error: why the trial could not run (score 0), or the error of its first failed example.
     failures: the number of failed examples by cause. failed_indexes: those examples. They score 0, or less than every
     real score if the metric has negative ones.
@@ -145,6 +153,12 @@ class Trial(msgspec.Struct, frozen=True, kw_only=True):
     spent_usd: float | None = None
     meets_target: bool = False
     failed_indexes: list[int] = []
+    sources: list[int] = []
+
+    @property
+    def solved(self) -> dict[int, dict[str, Any]]:
+        """The collected demos by source; empty if their sources are unknown."""
+        return dict(zip(self.sources, self.demos, strict=False))
 
     @property
     def mean(self) -> float:

@@ -91,7 +91,7 @@ async def check_models(mesh: Mesh, models: Sequence[str]) -> None:
 async def check_candidates(mesh: Mesh, program: str, space: Space, request: RunRequest, *, has_teacher: bool) -> None:
     """Raise InvalidInput if no candidate would take effect. Builds the program, but never runs it."""
     await _require_applicable(mesh, program, space, request)
-    predictors = await predictors_of(mesh, program, request.tags) if space.shown else None
+    predictors = await predictors_of(mesh, program, request.tags) if space.shown and not space.teaches_first else None
     if predictors is not None and (why := _why_demos_are_ignored(predictors, space, has_teacher=has_teacher)):
         if space.axes == ("demos",):
             raise InvalidInput(why)
@@ -173,6 +173,7 @@ def _why_demos_are_ignored(predictors: Sequence[Predictor], space: Space, *, has
     return (
         f"no demo would reach the model: the examples have {', '.join(sorted(map(str, fields)))}, but a demo needs an "
         f"input and an output of a predictor ({wanted}); rename columns with --map FIELD=COLUMN"
+        + ("" if has_teacher else ", or use --strategy bootstrap")
     )
 
 

@@ -17,6 +17,7 @@ from typing import Any, NamedTuple, Protocol
 
 from meshnode.optimization import mutation as variation
 from meshnode.optimization.search_space import Candidate, Space, Trial
+from meshnode.optimization.teacher import COLLECT
 from meshnode.programs.state_validation import MODEL
 
 __all__ = ["Overhead", "Strategy"]
@@ -78,9 +79,9 @@ class Bootstrap:
     demos, reasoning included. If they are too few or too alike for a full set, labeled examples complete it.
     """
 
-    def __init__(self, space: Space, rng: random.Random, *, batch: int = BATCH, collect: int = 100) -> None:
+    def __init__(self, space: Space, rng: random.Random, *, batch: int = BATCH, collect: int = COLLECT) -> None:
         self._space, self._rng, self._batch, self._collect = space, rng, batch, collect
-        self._is_taught = space.shown == 0
+        self._is_taught = space.shown == 0 or space.teaches_first
         self._starting = variation.starting_candidates(space, rng)
         self._scored: list[Trial] = []  # before the teacher, if there are several models
 
@@ -103,14 +104,16 @@ class Bootstrap:
             if not trial.is_scored:
                 self._is_taught = True
                 if trial.demos and space.groups is not None:
-                    solved = {_source_of(demo, trial.candidate.collect, space): demo for demo in trial.demos}
+                    solved = trial.solved or {
+                        _source_of(demo, trial.candidate.collect, space): demo for demo in trial.demos
+                    }
                     self._space = replace(space, groups=space.groups.preferring(solved, space.shown))
                 elif trial.demos:
                     self._space = replace(space, demos=trial.demos)
 
     def overhead(self, _trials: int) -> Overhead:
         """Estimate the teacher's runs."""
-        return Overhead(program_runs=min(self._collect, len(self._space.demos)) if self._space.shown else 0)
+        return Overhead(program_runs=0 if self._is_taught else min(self._collect, len(self._space.demos)))
 
     def _teacher(self) -> Candidate:
         # Keep the teacher's demos and inputs disjoint, or it would copy the answers.

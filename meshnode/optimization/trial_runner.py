@@ -9,6 +9,7 @@ import math
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
 import msgspec
@@ -26,17 +27,21 @@ from meshnode.evaluation.results import Row, Spent, percent, plain
 from meshnode.evaluation.run_writer import OpenRun
 from meshnode.evaluation.scheduler.plan import SchedulerLimits
 from meshnode.mesh import Mesh
+from meshnode.optimization.demo_kinds import fitting
+from meshnode.optimization.demos.round_spec import BOOTSTRAPPED
+from meshnode.optimization.demos.teacher_runs import teacher_keys, teacher_score
 from meshnode.optimization.request import OptimizationRequest
 from meshnode.optimization.results import merge_failures
 from meshnode.optimization.sampling import JobBudget, bootstrap_factor
 from meshnode.optimization.score_scale import demo_threshold, real_scores
-from meshnode.optimization.search_space import Candidate, State, Trial
-from meshnode.optimization.search_versions import SearchRules
+from meshnode.optimization.search_space import Candidate, Space, State, Trial
+from meshnode.programs.nearest_demos import fixed_demos
 from meshnode.programs.state_validation import MODEL, split_model
 
 log = structlog.get_logger("meshnode.optimization")
 
 MAX_FEEDBACK, FEEDBACK_CHARACTERS = 16, 500  # per trial, and per example
+MAX_COLLECTED_BYTES = 2 << 20  # of a teacher's demos, which repeat each step's context, and are in every checkpoint
 HEDGE_SAMPLES = 4  # a batch can be as small as 8 examples
 
 
@@ -80,14 +85,16 @@ class TrialRunner:
         run_id: str,
         pinned: Mapping[str, Any] | None,
         on_change: Callable[[], None],
-        rules: SearchRules,
+        space: Space,
     ) -> None:
         self.spent: Spent | None = None
         self.warnings: set[str] = set()
         self.scored, self.is_replayable = 0, request.in_process is not None
         self._costs: list[dict[int, float]] = []  # of each evaluation
         self._mesh, self._program, self._request, self._run, self._run_id = mesh, program, request, run, run_id
-        self._pinned, self._on_change, self._rules = pinned, on_change, rules
+        self._pinned, self._on_change = pinned, on_change
+        self._space = space
+        self._rules = space.rules
         self._pace = RunRateLimiter(request.rate) if request.rate is not None else None
         self._good_examples: defaultdict[str, GoodExamples] = defaultdict(
             GoodExamples
@@ -144,12 +151,29 @@ class TrialRunner:
         evaluation = BatchedEvaluation(self._mesh, self._program, examples, settings, run, slot or 0)
         await evaluation.load(is_final=is_final)
         good = next((examples[row.index] for row in evaluation.rows.values() if row.error is None), None)
-        if is_program and good is not None and not (good_examples := self._good_examples[str(state.get(MODEL))]):
+        good_examples = settings.good_examples
+        if is_program and good is not None and good_examples is not None and not good_examples:
             good_examples.append(GoodExample(good, pack(dict(good)), split_model(settings.state)[0], None))
         evaluation.on_change.append(lambda: self._changed(evaluation))
         self._costs.append(evaluation.costs)
         self._open[evaluation] = state if is_program else None
         return evaluation
+
+    async def open_trial(self, number: int, candidate: Candidate, **options: Any) -> BatchedEvaluation:
+        """Return the evaluation that scores a candidate, or that collects its demos. options: see `open`."""
+        state = candidate.state
+        request = self._request
+        if not candidate.collect:
+            return await self.open(number, state, self._space.examples, **options)
+        if self._space.traced:
+            state = state | teacher_keys(request.metric, request.threshold, fixed_demos(state))
+            probes = GoodExamples()  # a copy, because other trials cannot score a teacher's response
+            probes.extend(self._good_examples[str(state.get(MODEL))])
+            options["good_examples"] = probes
+            if request.in_process is None:
+                options["metric"] = partial(teacher_score, request.metric)
+        examples = [self._space.demos[index] for index in candidate.collect]
+        return await self.open(number, state, examples, keep_results=True, **options)
 
     def close(self, evaluation: BatchedEvaluation) -> None:
         """Record an evaluation's conditions, except the variables that its state sets."""
@@ -225,13 +249,15 @@ class TrialRunner:
         worst = heapq.nsmallest(MAX_FEEDBACK, filter(_feedback, rows), key=lambda row: row.score)
         costs = [evaluation.costs[row.index] for row in rows if row.index in evaluation.costs]
         marks_failures = self._rules.any_scale and not candidate.collect
+        solved = self._solved(evaluation.examples, rows, earlier) if candidate.collect else {}
         return Trial(
             number=number,
             candidate=candidate,
             score=percent(sum(row.score for row in rows), len(rows)),
             examples=len(rows),
             failed=len(errors),
-            demos=self._solved(evaluation.examples, rows, earlier) if candidate.collect else [],
+            demos=list(solved.values()),
+            sources=[candidate.collect[index] for index in solved] if self._space.traced else [],
             error=errors[0] if errors else "",
             failures=merge_failures({error: 1} for error in errors),
             dropped=len(rows) < (len(candidate.collect) or self.scored),
@@ -244,18 +270,31 @@ class TrialRunner:
 
     def _solved(
         self, examples: Sequence[Mapping[str, Any]], rows: Sequence[Row], earlier: Iterable[Trial]
-    ) -> list[dict[str, Any]]:
+    ) -> dict[int, dict[str, Any]]:
+        """Return the demos of a teacher's successful runs, by row."""
         if (threshold := self._request.threshold) is None:
             scores = [row.score for row in rows if row.error is None]
+            if self._space.traced and set(scores) <= {0, 1}:  # given a trace, a DSPy metric of any scale may be a bool
+                earlier = ()
             threshold = demo_threshold(scores, real_scores(earlier)) if self._rules.any_scale else 1.0
-        demos = [
-            plain({**examples[row.index], **row.prediction})
+        demos = {
+            row.index: plain(self._demo(examples[row.index], row.prediction))
             for row in rows
             if row.error is None and row.score >= threshold and isinstance(row.prediction, Mapping)
-        ]
+            if row.prediction.get(BOOTSTRAPPED, True)  # None if it called no predictor
+        }
         if not demos:
             log.warning(f"none of the teacher's predictions scored {threshold:g}, so all demos are labeled examples")
+        if self._space.traced and (stored := fitting(list(demos.values()), MAX_COLLECTED_BYTES)):
+            return {index: demo for index, demo in demos.items() if demo in stored}
         return demos
+
+    def _demo(self, example: Mapping[str, Any], response: Mapping[str, Any]) -> Mapping[str, Any]:
+        """Return a run's demo, which is flat unless the program has several predictors."""
+        if BOOTSTRAPPED not in response:
+            return {**example, **response}
+        parts: Mapping[str, Any] = response[BOOTSTRAPPED]
+        return parts if len(self._space.traced) > 1 else {**example, **next(iter(parts.values()))}
 
     def _changed(self, evaluation: BatchedEvaluation) -> None:
         totals = [self.spent, *(batch.spent for batch in evaluation.running.values())]  # each is that of the whole run

@@ -41,6 +41,7 @@ from meshnode.integrations.dspy.wide_gepa import propose_whole
 from meshnode.integrations.dspy_requests import OBSERVER_SETTING, observe_requests
 from meshnode.models.limits.prices import cost_of
 from meshnode.optimization.demo_kinds import LARGER
+from meshnode.optimization.demos.round_spec import BOOTSTRAP
 from meshnode.optimization.reflective import WIDTH
 from meshnode.optimization.reflective.reflection_tasks import CUT_OFF, Reflection
 from meshnode.optimization.search_space import State, digest
@@ -228,10 +229,12 @@ class ScriptProgram:
         state = _state_of(task.state, options.model)
         key = int(digest({**state, ROW: number, "traced": options.traced})[:12], 16)
         example, trace = self._examples[number], list[Any]()
+        shown = to_json(self._teacher_state(state, number)) if BOOTSTRAP in state else task.state
+        metric = partial(self._scored, trace if BOOTSTRAP in state else None)
         observer = TaskObserver(TaskOptions(cache=options.cache))
         reply = TaskReply(observed=Observed((fact("models", options.model, {}),)), is_paid=True)
         try:
-            module, lm = self._running_copy(task.state, options.model, options.cache)
+            module, lm = self._running_copy(shown, options.model, options.cache)
             if isinstance(module, WithNearestDemos):
                 module = module.for_call(**example.inputs())
             with dspy.context(lm=lm, trace=trace, **{OBSERVER_SETTING: observer}):
@@ -240,7 +243,7 @@ class ScriptProgram:
             run = self._runs[key] = {"example": example, "prediction": prediction, "score": 0.0}
             run["steps"] = steps_of(module, trace)
             run["trace"] = trace if options.traced else []  # it holds the copy of the module
-            score, details = measure({"metric": self._scored}, example, prediction)
+            score, details = measure({"metric": metric}, example, prediction)
             run |= {"score": score, "feedback": details.feedback if details else ""}
             reply = replace(reply, score=score, scores=details)
         except Exception as error:  # whatever the program or the metric raises is the row's outcome
@@ -256,8 +259,17 @@ class ScriptProgram:
             predictor.lm = predictor.lm and predictor.lm.copy(cache=False)
         return module, lm and lm.copy(cache=False)
 
-    def _scored(self, example: Any, prediction: Any) -> Any:
-        return self._metric(example, prediction, *[None] * (self._arguments - 2))
+    def _teacher_state(self, state: State, number: int) -> State:
+        """Return a teacher's state without the demos from which it could copy this example's answer."""
+        if not fixed_demos(state):
+            return state
+        row = _as_row(self._examples[number].inputs())
+        return {**state, "demos": [demo for demo in state["demos"] if not row.items() <= demo.items()]}
+
+    def _scored(self, trace: list[Any] | None, example: Any, prediction: Any) -> Any:
+        """Apply the metric. As in DSPy, only a teacher's runs are judged with their trace."""
+        count = 3 if trace is not None and _takes(self._metric, 3) else self._arguments
+        return self._metric(*(example, prediction, trace, None, None)[:count])
 
     def _demo(self, demo: Mapping[str, Any], predictor: str) -> Any:
         """Return a labeled example, or a teacher's last call of this predictor, if it made one."""

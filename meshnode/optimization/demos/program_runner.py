@@ -27,18 +27,18 @@ from meshnode.evaluation.outages import summarize
 from meshnode.evaluation.results import Row
 from meshnode.evaluation.scheduler.node_tracker import Distributed
 from meshnode.mesh import Mesh
-from meshnode.optimization.demo_kinds import MAX_SET_BYTES, fitting
 from meshnode.optimization.demos.estimate import max_liars, run_limit, search_budget
 from meshnode.optimization.demos.helper_runs import NO_HELPERS, Helpers, run_with_help
 from meshnode.optimization.demos.provenance import demo_json, encode_demo
 from meshnode.optimization.demos.result import TriedSize
 from meshnode.optimization.demos.round_data import RoundData, needs_teacher
 from meshnode.optimization.demos.round_evaluations import Call, RoundEvaluations
-from meshnode.optimization.demos.round_spec import BOOTSTRAP, BOOTSTRAPPED, SCORED, THRESHOLD, TRACED, RoundSpec
+from meshnode.optimization.demos.round_spec import BOOTSTRAPPED, THRESHOLD, TRACED, RoundSpec
 from meshnode.optimization.demos.run_queue import RunQueue
 from meshnode.optimization.demos.scoring_runs import Outcome, Positions, Run, scores_by_sequence
 from meshnode.optimization.demos.sequence_search import SequenceSearch
 from meshnode.optimization.demos.size_search import SizeSearch
+from meshnode.optimization.demos.teacher_runs import teacher_keys, teacher_score
 from meshnode.optimization.demos.trace import LABELED, trace_of
 from meshnode.optimization.demos.tried_sizes import tried_size
 from meshnode.optimization.dspy_state import AUGMENTED, BARE, CODED
@@ -215,14 +215,8 @@ class CandidateRunner:
         task, evaluations = self._task, self.evaluations
         if not needs_teacher(task, self.data.sources):
             return [None] * len(examples)
-        labeled = [fields_of(encode_demo(one)) for one in self.data.sources[: task.labelled]]
-        # Only workers of earlier releases read the threshold.
-        wanted = {
-            "metric": task.metric,
-            "threshold": task.threshold,
-            "labelled": fitting(labeled, MAX_SET_BYTES) or labeled[:1],
-        }
-        teacher = evaluations.state({"demos": evaluations.base.get("demos", []), BOOTSTRAP: wanted})
+        keys = teacher_keys(task.metric, task.threshold, self.data.sources[: task.labelled])
+        teacher = evaluations.state({"demos": evaluations.base.get("demos", []), **keys})
         probes = GoodExamples()  # a copy, because the teacher's runs cannot be repeated with a metric
         probes.extend(evaluations.settings.good_examples or ())
 
@@ -241,7 +235,9 @@ class CandidateRunner:
         if first is not None and BOOTSTRAPPED in first.prediction:
             made: list[Any] = [row.prediction if row else {} for row in await run(examples, teacher, NO_METRIC)]
             return [
-                _Attempt(one.get(SCORED, 1.0), self._as_proposed(one[BOOTSTRAPPED]), one.get(TRACED, ()))
+                _Attempt(
+                    teacher_score(task.metric, None, one), self._as_proposed(one[BOOTSTRAPPED]), one.get(TRACED, ())
+                )
                 if one.get(BOOTSTRAPPED)
                 else None
                 for one in made

@@ -179,7 +179,9 @@ class Gepa:
         texts = dict(instructions) if isinstance(instructions, Mapping) else {ONLY: instructions}
         self._first, self._has_predictors = texts, isinstance(instructions, Mapping)
         # The program would copy the answers of its demos.
-        unseen = [example for example in self._space.demos if example not in fixed_demos(state)]
+        shown = fixed_demos(state)
+        taught = {index for index, demo in self._space.solved.items() if demo in shown}
+        unseen = [one for index, one in enumerate(self._space.demos) if one not in shown and index not in taught]
         train = unseen if len(unseen) >= self._counts["minibatch"] else self._space.demos
         counts = self._counts | {"minibatch": min(self._counts["minibatch"], len(train))}
         if set(real_scores(self._trials)) == {1.0} and self._space.rules.any_scale:

@@ -1,0 +1,32 @@
+"""The caller's side of a DSPy teacher's runs, for selections and optimizations; see `integrations.dspy.demos`."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from consensus.selection.candidates import fields_of
+from meshnode.evaluation.metrics import Metric
+from meshnode.evaluation.metrics.arguments import as_fields
+from meshnode.evaluation.options import NO_METRIC
+from meshnode.optimization.demo_kinds import MAX_SET_BYTES, fitting
+from meshnode.optimization.demos.provenance import encode_demo
+from meshnode.optimization.demos.round_spec import BOOTSTRAP, PREDICTED, SCORED
+
+
+def teacher_keys(metric: str | Metric, threshold: float | None, labeled: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
+    """Return the state keys that make each run a teacher's. It sees the labeled examples, except the run's own."""
+    shown = [fields_of(encode_demo(one)) for one in labeled]
+    options = {
+        "metric": metric if isinstance(metric, str) else NO_METRIC,
+        "threshold": threshold,  # only workers of earlier releases read it
+        "labelled": fitting(shown, MAX_SET_BYTES) or shown[:1],
+    }
+    return {BOOTSTRAP: options}
+
+
+def teacher_score(metric: str | Metric, example: Any, response: Mapping[str, Any]) -> Any:
+    """Return the score of a teacher's run. The worker has already applied a named metric."""
+    if isinstance(metric, str):
+        return response.get(SCORED, 1.0)  # earlier releases return only the demos that they accept
+    return metric(example, as_fields(response.get(PREDICTED, response)))  # an outage probe is an ordinary run

@@ -1,0 +1,86 @@
+"""The first stage of a search whose labeled examples lack a predictor's fields, such as a search query.
+
+    base -> the base on other models -> teacher -> the search's own strategy, which draws from the teacher's runs
+
+Each successful run is one demo with a part for each predictor, as in `demos select` and DSPy's `BootstrapFewShot`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from dataclasses import replace
+from typing import Any
+
+from meshnode.optimization.dspy_state import BARE
+from meshnode.optimization.mutation import other_models
+from meshnode.optimization.search_space import Candidate, Space, Trial
+from meshnode.programs.adapters import Predictor
+from meshnode.programs.state_validation import MODEL
+
+COLLECT = 100  # examples that a teacher runs on
+_WHOLE_PROGRAMS = ([BARE], ["predict"])  # the predictor names of dspy.Predict and dspy.ChainOfThought
+
+
+def lacks_fields(examples: Sequence[Mapping[str, Any]], predictors: Sequence[Predictor]) -> bool:
+    """Return whether a predictor has a field that some example lacks, so that a teacher's run adds to it."""
+    fields = {name for one in predictors for name in (*one.inputs, *one.outputs)}
+    return not all(fields <= example.keys() for example in examples)
+
+
+def unlabeled_steps(predictors: Sequence[Predictor], fields: Collection[str]) -> list[str]:
+    """Return the predictors for which examples with these fields lack an input, or all outputs.
+
+    If a predictor is the whole program, missing outputs more likely mean a misnamed column, which the precheck reports.
+    """
+    is_whole = [one.name for one in predictors] in _WHOLE_PROGRAMS
+    return [
+        one.name
+        for one in predictors
+        if one.name not in fields  # otherwise the examples already have a part for it
+        and (not set(one.inputs).issubset(fields) or (set(one.outputs).isdisjoint(fields) and not is_whole))
+    ]
+
+
+class Teacher:
+    """A `Strategy` that ends with the teacher's trial, on the model whose base scores best."""
+
+    def __init__(self, space: Space, options: Mapping[str, Any]) -> None:
+        assert space.groups is not None, "the examples are taken from the groups"
+        self.indexes = space.groups.by_rank()[: options.get("collect", COLLECT)]
+        self._space = space
+        self._trials: list[Trial] = []
+        self._proposals = self._in_rounds()
+
+    def propose(self) -> Sequence[Candidate]:
+        """Return the next round."""
+        return next(self._proposals, [])
+
+    def learn(self, trials: Sequence[Trial]) -> None:
+        """Record the trials."""
+        self._trials += trials
+
+    def _in_rounds(self) -> Iterator[list[Candidate]]:
+        if others := other_models(self._space):
+            yield others
+        strongest = max(self._trials, key=lambda trial: trial.mean)
+        yield [teacher_for(self._space, self.indexes, strongest.candidate.state.get(MODEL))]
+
+
+def teacher_for(space: Space, indexes: Sequence[int], model: str | None = None) -> Candidate:
+    """Return the candidate that collects demos from these examples. It sees the first ones as labeled demos."""
+    state = dict(space.base)
+    if space.shows_labeled:
+        state["demos"] = [dict(space.demos[index]) for index in indexes[: space.shown]]
+    if model is not None:
+        state[MODEL] = model
+    return Candidate(state, note="teacher", collect=tuple(indexes))
+
+
+def taught(space: Space, trials: Sequence[Trial]) -> Space:
+    """Return the space whose sets are drawn from the demos that these trials have collected."""
+    assert space.groups is not None, "a teacher's examples are taken from the groups"
+    solved = {index: demo for trial in trials for index, demo in trial.solved.items()}
+    if solved:
+        groups = space.groups.preferring(solved, space.shown)
+        return replace(space, solved=solved, groups=groups, labeled_groups=space.groups)
+    return space if space.shows_labeled else replace(space, max_demos=0, groups=None)
