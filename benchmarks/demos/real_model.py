@@ -26,6 +26,7 @@ from benchmarks.demos import baselines, label_app
 from benchmarks.demos.public_tasks import TASKS, TEST, Problem, sample
 from benchmarks.demos.small_model import SmallModel
 from meshnode.core.logs import configure_logs
+from meshnode.optimization.held_out import is_worse
 from tests.support.waiting import until
 
 METHODS = ("select", "optimize")
@@ -91,7 +92,7 @@ async def measure(node: meshnode.Node, server: ModelServer, problem: Problem, me
     else:
         found = await node.optimize("label", problem.train, strategy="bootstrap", retrieve=True, **options)
         state, winner = found.state, next(kind for kind, one in found.kinds.items() if one.trial == found.best)
-        if found.held_out.difference < 0:  # `Optimize` then keeps the base
+        if is_worse(found.held_out):  # `Optimize` then keeps the base
             state, winner = {}, "base"
     async with server.idle:
         row = {"winner": winner, "calls": model.calls, "tokens": model.tokens}

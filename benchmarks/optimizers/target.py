@@ -17,8 +17,9 @@ from pathlib import Path
 from statistics import fmean
 
 from meshnode.evaluation.racing import Race, drop_trailing, shuffled
-from meshnode.optimization.cost_rules import cheapest_on_target, is_confirmed, is_like, next_on_target
+from meshnode.optimization.cost_rules import cheapest_on_target
 from meshnode.optimization.search_space import Candidate, Trial
+from meshnode.optimization.verdict import Evidence, Measured, RaceAgain, verdict
 
 TARGETS = (30, 40, 50, 55, 60, 62, 65, 67, 70, 72, 74, 80)
 FIRST_SEED = 1000  # the rule's constants were chosen on lower seeds
@@ -59,37 +60,31 @@ def verdicts(cheap, size, seed, target=85, dear=97):
     while wanted := race.wanted():
         for number, positions in wanted.items():
             race.add(number, scores(number, len(positions)), [costs[number]] * len(positions))
-    trials = []
-    for number, model in enumerate(models):
-        seen = race.entrant(number).scores
-        fields = {"score": 100 * fmean(seen), "examples": len(seen), "cost_usd": costs[number] * len(seen)}
-        trials.append(
-            Trial(number=number, candidate=Candidate({"mesh_model": model}), scores=dict(enumerate(seen)), **fields)
-        )
 
-    def confirmed_among(rivals):
-        """Race them again for the best score. Return the winner if it reaches the target and passes the strict test."""
-        again = Race([one.number for one in rivals], size, drop_trailing)
+    def trial_of(number, seen, **fields):
+        fields |= {"score": 100 * fmean(seen), "examples": len(seen), "cost_usd": costs[number] * len(seen)}
+        candidate = Candidate({"mesh_model": models[number], "instructions": str(number)})
+        return Trial(number=number, candidate=candidate, scores=dict(enumerate(seen)), **fields)
+
+    def winner_of(numbers):
+        again = Race(numbers, size, drop_trailing)
         while wanted := again.wanted():
             for number, positions in wanted.items():
                 again.add(number, scores(number, len(positions)), [costs[number]] * len(positions))
         seen = again.entrant(again.leader).scores
-        if 100 * fmean([*seen, *scores(again.leader, size - len(seen))]) < target:
-            return None
-        is_met = is_confirmed(scores(again.leader, size // 2), target / 100, is_strict=True)
-        return trials[again.leader] if is_met else None
+        return trial_of(again.leader, [*seen, *scores(again.leader, size - len(seen))])
 
-    first = chosen = trials[race.leader] if trials[race.leader].score >= target else None
-    rejected = []
-    while chosen is not None and not is_confirmed(scores(chosen.number, size // 2), target / 100):
-        if similar := confirmed_among([one for one in trials if is_like(one, chosen) and one is not chosen]):
-            chosen = similar
-            break
-        rejected.append(chosen)
-        if (chosen := next_on_target(trials, rejected, target)) is None:
-            chosen = confirmed_among(trials)
-            break
-    return [one and truth[models[one.number]] for one in (first, chosen)]
+    trials = [trial_of(number, race.entrant(number).scores, dropped=True) for number in range(len(models))]
+    leading = race.entrant(race.leader).scores
+    trials[race.leader] = trial_of(race.leader, leading, meets_target=100 * fmean(leading) >= target)
+    evidence = Evidence()
+    while (wanted := verdict(trials, target, evidence).wanted) is not None:
+        if isinstance(wanted, RaceAgain):
+            evidence.winners[wanted] = winner_of(wanted.numbers)
+        else:
+            evidence.tests[wanted.number] = Measured(scores(wanted.number, size // 2))
+    chosen = (verdict(trials, target, known).best for known in (None, evidence))
+    return [truth[models[one.number]] if one.meets_target else None for one in chosen]
 
 
 def print_verdicts(replays):

@@ -5,7 +5,7 @@
     reflective               the strategy gepa, which writes instructions
     demo_groups              diverse sets of demos, from which every search starts
     teacher                  collects demos for the predictors that the examples have no labels for
-    verdict                  chooses a search's result, and decides whether it is worse than the base
+    verdict                  chooses a search's result from its trials and tests
     cost_rules, tradeoff     races that weigh cost; the table of score against cost
     state_precheck, estimate checks that candidates can be applied; the calls and dollars of a dry run
     score_scale              the score of a failure and of a good demo, for a metric of any scale

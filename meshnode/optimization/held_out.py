@@ -20,7 +20,6 @@ from meshnode.evaluation.failures import is_infrastructure_failure
 from meshnode.evaluation.intervals import MeanInterval
 from meshnode.evaluation.racing import failure_score, shuffled
 from meshnode.evaluation.results import Row
-from meshnode.optimization.cost_rules import is_confirmed
 from meshnode.optimization.results import HeldOut
 from meshnode.storage.runs import Scored
 
@@ -100,23 +99,28 @@ def measure(
     )
 
 
-def confirms(rows: Iterable[Row], target: float, *, is_strict: bool) -> bool:
-    """Whether a state's test rows confirm a target, in points. is_strict: see `is_confirmed`."""
+def scores_for_target(rows: Iterable[Row], target: float) -> list[float]:
+    """Return the scores of a state's test rows. A failure of the program scores below the target, given in points."""
     counted = [row for row in rows if not is_infrastructure_failure(row.error)]
     failed = failure_score([target / 100, *(row.score for row in counted if row.error is None)])
-    return is_confirmed([failed if row.error else row.score for row in counted], target / 100, is_strict=is_strict)
+    return [failed if row.error else row.score for row in counted]
 
 
-def why_worse(result: Mapping[str, Any]) -> str | None:
-    """Describe how a result, given as its JSON or its run's summary, is known to be worse than its base.
+def is_worse(found: HeldOut | None, *, meets_target: bool = False) -> bool:
+    """Return whether a result tested worse than its base beyond chance, so that the base should be used instead.
 
     A state that meets its target may score less than the base: it was chosen for its cost.
     """
+    return found is not None and found.difference_interval[1] < 0 and not meets_target
+
+
+def why_worse(result: Mapping[str, Any]) -> str | None:
+    """Describe how a result, given as its JSON or its run's summary, `is_worse`; None if it is not."""
     try:
         found = msgspec.convert(result.get("held_out"), HeldOut)
     except msgspec.ValidationError:
         return None
-    if result.get("meets_target") or found.difference_interval[1] >= 0:
+    if not is_worse(found, meets_target=bool(result.get("meets_target"))):
         return None
     return f"on {found.examples} held-out examples it scored {found.score:.2f}, and the base {found.base_score:.2f}"
 

@@ -21,8 +21,10 @@ from msgspec.structs import replace
 
 from meshnode.core.cleanup import uninterrupted
 from meshnode.core.legacy_errors import reason_of, run_of
+from meshnode.core.run_warnings import collect_warnings, current_warnings, warn, warn_of_outcome
 from meshnode.errors import AppError, BudgetUsedUp, InvalidInput, MeshError
 from meshnode.evaluation.batched import BatchedEvaluation
+from meshnode.evaluation.conditions import measurement_warnings
 from meshnode.evaluation.dataset import Examples
 from meshnode.evaluation.pinning import PINNED, Pins
 from meshnode.evaluation.race_runner import MIN_LANES, RaceRunner
@@ -33,7 +35,7 @@ from meshnode.models.limits.run_budget import within_budget
 from meshnode.models.request_types import Backend
 from meshnode.optimization import held_out, trial_progress
 from meshnode.optimization.concurrency import run_all
-from meshnode.optimization.cost_rules import cheapest_on_target, drop_dominated, is_like, next_on_target
+from meshnode.optimization.cost_rules import cheapest_on_target, drop_dominated
 from meshnode.optimization.demo_kinds import KINDS, LARGER_SET, affords_larger, kind_of
 from meshnode.optimization.demo_sizes import DemoSizes, with_fixed_demos
 from meshnode.optimization.finite import WithoutRepeats
@@ -52,7 +54,6 @@ from meshnode.optimization.request import (
 )
 from meshnode.optimization.reserve import Reserve
 from meshnode.optimization.results import (
-    HeldOut,
     OptimizationProgress,
     OptimizationResult,
     best_state,
@@ -81,6 +82,7 @@ from meshnode.optimization.strategies import Beam, Bootstrap, Genetic, RandomSea
 from meshnode.optimization.teacher import Teacher, taught
 from meshnode.optimization.tradeoff import best_of_each_kind, trade_offs
 from meshnode.optimization.trial_runner import TrialRunner
+from meshnode.optimization.verdict import Evidence, Measured, RaceAgain, Verdict, verdict
 from meshnode.programs.state_validation import MODEL
 from meshnode.programs.tasks.run_context import current_run, run_context
 from meshnode.recovery import Reason, Severity, category_of_name
@@ -108,15 +110,16 @@ async def run_optimization(
     models: Backend | None = None,
 ) -> OptimizationResult:
     """Prepare a request, open its run, and try the candidates that have no score yet. models: sends reflections."""
-    search = await prepare(mesh, program, examples, request, pins)
-    async with open_run(request, search.run) as run:
-        history = None if run is None else await asyncio.to_thread(History, run, request.checkpoint_every)
-        if request.on_run is not None and run is not None:
-            request.on_run(run.run_id)
-        pinned = (search.run.settings if run is None else run.run.settings).get(PINNED)
-        if pins and request.pin_variables and pinned is None:
-            pinned = await pins.variables()
-        result = await Optimizer(mesh, program, search, request, run, history, pinned).run(models)
+    with collect_warnings(log.warning):
+        search = await prepare(mesh, program, examples, request, pins)
+        async with open_run(request, search.run) as run:
+            history = None if run is None else await asyncio.to_thread(History, run, request.checkpoint_every)
+            if request.on_run is not None and run is not None:
+                request.on_run(run.run_id)
+            pinned = (search.run.settings if run is None else run.run.settings).get(PINNED)
+            if pins and request.pin_variables and pinned is None:
+                pinned = await pins.variables()
+            result = await Optimizer(mesh, program, search, request, run, history, pinned).run(models)
     if run is not None and run.save_error:
         return replace(result, run=None, save_error=run.save_error)
     return result
@@ -159,9 +162,7 @@ class Optimizer:
         self._best_rows: BatchedEvaluation | None = None
         self._running: dict[int, tuple[Candidate, BatchedEvaluation]] = {}
         self._budget_error: BudgetUsedUp | None = None
-        self._held_out: HeldOut | None = None
-        self._choice: Trial | None = None  # the tested trial, with the test's verdict on the target
-        self._is_testing = False
+        self._evidence: Evidence | None = None  # set when the test starts
         self._clock = asyncio.get_running_loop().time
         self._started, self._reported_at = self._clock(), -math.inf
         self.done: dict[int, Trial] = {}
@@ -190,10 +191,13 @@ class Optimizer:
         finally:
             if isinstance(self._strategy, Gepa):
                 self._strategy.close()
+            found = self._verdict() if 0 in self.done else None
+            mixed = self._runner.mixed()
+            warn_of_outcome(*measurement_warnings({"mixed": mixed, "examples": 0}), *(found.warnings if found else ()))
             if self._history is not None:
                 # Shielded: a second Ctrl-C must not lose what is done.
-                done, best = (self._trials(), self._best()) if 0 in self.done else ([], None)
-                ending = self._history.end(state, done, best, self._runner.mixed(), self._held_out, self._runner.spent)
+                done, best, tested = (self._trials(), found.best, found.held_out) if found else ([], None, None)
+                ending = self._history.end(state, done, best, mixed, tested, self._runner.spent)
                 await uninterrupted(ending)
         has_limit = self._request.budget_usd is not None or self._job is not None
         if (stop := self._budget_error) is not None and not (has_limit and self._is_own(stop)):
@@ -201,7 +205,7 @@ class Optimizer:
                 advice = "it did not cover one pass of the unchanged program: raise it"
                 raise BudgetUsedUp(f"{stop}; {advice}", run_id=self._run_id) from None
             raise stop
-        return self._result()
+        return self._result(self._verdict())
 
     def _require_funds(self, rows: int, usd: float) -> None:
         """Raise BudgetUsedUp unless a further trial and the test are affordable after these rows and dollars."""
@@ -262,7 +266,6 @@ class Optimizer:
                 in_job = await job.size(runs_within(JOB_SHARE * left_usd, price_usd))
                 affordable, is_jobs = min(affordable, in_job), in_job < affordable
             await store_runs(run, affordable)
-        warn = self._runner.warnings.add if request.in_process is None else log.warning
         whose, remedy = ("the job's", "a new job") if is_jobs else ("the", "a new run")
         if sizes is not None and sizes.fit_to(affordable):
             warn(f"to fit {whose} budget, the number of demos is limited to {sizes.top}")
@@ -324,7 +327,7 @@ class Optimizer:
         await self._follow(sizes, base)
         self._rule = usual_rule
         for trial in [one for one in self._trials()[1:] if one.is_scored and one.failed == one.examples][:1]:
-            self._runner.warnings.add(f"{trial.candidate.note} failed on every example: {trial.error}")
+            warn_of_outcome(f"{trial.candidate.note} failed on every example: {trial.error}")
         await self._try_next(further_candidates(self._space))
         return best_of(self._trials())
 
@@ -603,59 +606,27 @@ class Optimizer:
                 await self._settle_scores(())
 
     async def _test_best(self) -> None:
-        """Test the best state. If that does not confirm its target, test further ones, from the cheapest up."""
+        """Run the tests and the races that the verdict wants."""
         if not self._test or all(trial.failed == trial.examples for trial in self.done.values()):
             return
-        self._is_testing = True
+        self._evidence = evidence = Evidence()
         tested: dict[int, BatchedEvaluation] = {}
         scored: dict[int, BatchedEvaluation] = {}
-        trials, target, rejected = self._trials(), self._space.target, list[Trial]()
-        first = {digest(one.candidate.state): one.number for one in reversed(trials) if one.is_scored}.values()
-        usable = [one for one in trials if one.number in first and one.failed < one.examples]
-        best: Trial | None = best_of(trials)
         try:
-            while best is not None and target is not None and (rejected or best.meets_target):
-                if await self._test_for_target(best, tested, is_strict=False):
-                    return
-                similar = [one for one in usable if is_like(one, best) and one.number != best.number]
-                other = await self._race_again(similar, scored)
-                if other and other.mean >= target and await self._test_for_target(other, tested, is_strict=True):
-                    return
-                rejected.append(best)
-                best = next_on_target(trials, rejected, target)
-            best = await self._race_again(usable, scored) if rejected else None
-            best = best or best_of([replace(trial, meets_target=False) for trial in trials])
-            await self._test_for_target(best, tested, is_strict=True)
+            while (wanted := self._verdict().wanted) is not None:
+                if isinstance(wanted, RaceAgain):
+                    evidence.winners[wanted] = await self._race_again(wanted.numbers, scored)
+                else:
+                    await self._run_test(wanted.number, tested, evidence)
         finally:
             for evaluation in (*tested.values(), *scored.values()):
                 self._runner.close(evaluation)
-            if rejected and self._best().meets_target:
-                self._runner.warnings.add(
-                    f"a cheaper candidate reached the target on the scoring set, but {len(self._test)} test examples "
-                    "did not confirm that; more test examples may"
-                )
 
-    async def _test_for_target(self, trial: Trial, tested: dict[int, BatchedEvaluation], *, is_strict: bool) -> bool:
-        """Make a trial the result, test it, and return whether it meets the target. is_strict: see `is_confirmed`."""
-        try:
-            await self._run_test(trial.number, tested)
-        finally:  # if the budget ends, the finished rows decide
-            rows, target = tested[trial.number].rows.values() if trial.number in tested else (), self._space.target
-            is_met = (
-                target is not None and trial.mean >= target and held_out.confirms(rows, target, is_strict=is_strict)
-            )
-            self._choice = replace(trial, meets_target=is_met, dropped=False)
-        return is_met
-
-    async def _race_again(self, rivals: Sequence[Trial], scored: dict[int, BatchedEvaluation]) -> Trial | None:
-        """Return the one with the best score, because a race for a target drops trials for their cost.
-
-        Returns None if the budget does not cover the race. scored: by trial.
-        """
-        if not (trials := {one.number: one for one in rivals}):
-            return None
+    async def _race_again(self, numbers: Sequence[int], scored: dict[int, BatchedEvaluation]) -> Trial | None:
+        """Return the trial with the best score, or None if the budget does not cover the race. scored: by trial."""
+        trials = {number: self.done[number] for number in numbers}
         for number in sorted(trials.keys() - scored.keys()):
-            scored[number] = await self._runner.open(number, trials[number].candidate.state, self._space.examples)
+            scored[number] = await self._runner.open_trial(number, trials[number].candidate)
         entrants = {number: scored[number] for number in trials}
         race = Race(entrants, len(self._order), partial(drop_trailing, finalists=self._space.rules.finalists))
         async with aclosing(self._race_runner(race, entrants, is_racing=True).steps()) as steps:
@@ -669,9 +640,8 @@ class Optimizer:
             found = with_failure_score(found, failure_score(real_scores([*self.done.values(), found])))
         return found
 
-    async def _run_test(self, number: int, tested: dict[int, BatchedEvaluation]) -> None:
+    async def _run_test(self, number: int, tested: dict[int, BatchedEvaluation], evidence: Evidence) -> None:
         """Run the base and a trial on the test examples. If the budget ends, the finished pairs count."""
-        self._held_out = None
         for one in sorted({0, number} - tested.keys()):
             tested[one] = await self._runner.open(TEST_TRIALS + one, self.done[one].candidate.state, self._test)
         pair, order = {one: tested[one] for one in (0, number)}, range(len(self._test))
@@ -683,17 +653,22 @@ class Optimizer:
                     if runner.unbuilt:
                         return
         finally:
-            self._held_out = held_out.measure(self._test, pair[0].rows, pair[number].rows, self._key)
+            for one, evaluation in pair.items():
+                evidence.tests[one] = Measured(
+                    held_out.scores_for_target(evaluation.rows.values(), self._space.target or 0.0),
+                    held_out.measure(self._test, pair[0].rows, evaluation.rows, self._key),
+                    is_complete=len(evaluation.rows) == len(order) or bool(runner.unbuilt),
+                )
 
     def _trials(self) -> list[Trial]:
         return [self.done[number] for number in sorted(self.done)]
 
-    def _best(self) -> Trial:
-        """Return the result's trial. The test's verdict stays out of `done`, which a resumed strategy learns from."""
-        return self._choice or best_of(self._trials())
+    def _verdict(self) -> Verdict:
+        """Return the verdict so far. It stays out of `done`, which a resumed strategy learns from."""
+        return verdict(self._trials(), self._space.target, self._evidence)
 
-    def _result(self) -> OptimizationResult:
-        best = self._best()
+    def _result(self, found: Verdict) -> OptimizationResult:
+        best = found.best
         trials = [best if trial.number == best.number else trial for trial in self._trials()]
         return OptimizationResult(
             state=best.candidate.state,
@@ -711,8 +686,8 @@ class Optimizer:
             spent=self._runner.spent,
             mixed=self._runner.mixed(),
             cached=self._runner.cached,
-            warnings=sorted(self._runner.warnings),
-            held_out=self._held_out,
+            warnings=list(current_warnings()),
+            held_out=found.held_out,
             target=self._space.target,
             meets_target=best.meets_target,
             trade_offs=trade_offs(trials, best) if self._space.compares_cost else [],
@@ -750,7 +725,7 @@ class Optimizer:
                 [*(trial_progress.finished(trial) for trial in done if trial.is_scored), *filter(None, running)],
                 key=lambda one: one.number,
             ),
-            is_testing=self._is_testing,
+            is_testing=self._evidence is not None,
             instruction_diffs=diff_instructions(self._space.base, self.done[best.best].candidate) if best else [],
         )
         if self._history is not None:

@@ -12,8 +12,8 @@ from contextlib import suppress
 from typing import Any, NamedTuple
 
 import msgspec
-import structlog
 
+from meshnode.core.run_warnings import warn
 from meshnode.core.serialization import pack
 from meshnode.errors import InvalidInput
 from meshnode.evaluation.budget_check import inspect_program, warn_of_budget_gaps
@@ -49,8 +49,6 @@ from meshnode.programs.adapters import Predictor
 from meshnode.programs.nearest_demos import NEAREST_FORMAT, retrieval_in
 from meshnode.programs.state_validation import MODEL
 from meshnode.storage.runs import NAME
-
-log = structlog.get_logger("meshnode.optimization")
 
 MAX_TRIALS = "budget"  # the stored setting, under its name in earlier releases
 INPUTS, SEEN = "inputs", "seen_by_base"  # the stored `Inputs`
@@ -217,7 +215,7 @@ async def prepare(
     max_trials = request.max_trials
     if isinstance(strategy, WithoutRepeats) and (size := size_of(space)) is not None:
         if max_trials <= size <= MAX_FIELD and request.run is None:
-            log.warning(f"at most {max_trials - 1} of the {size} states are tried; --max-trials {size + 1} tries all")
+            warn(f"at most {max_trials - 1} of the {size} states are tried; --max-trials {size + 1} tries all")
         max_trials = min(max_trials, size + 1)
     budget_usd = request.budget_usd if stored is None else stored.get(FIRST_BUDGET)
     details: dict[str, Any] = {MAX_TRIALS: max_trials, NAME: request.name, VERSION: version}
@@ -282,7 +280,7 @@ async def _build_space(
         and not await _takes_state(mesh, program, request)
     ):
         if instructions:
-            log.warning(f"program {program!r} takes no instructions, so only variables and models are tried")
+            warn(f"program {program!r} takes no instructions, so only variables and models are tried")
         train, max_demos, instructions = None, 0, ()
     training = None if train is None else await read_all(train)
     test = None if request.test is None else await read_all(request.test)
@@ -309,9 +307,7 @@ async def _build_space(
     if rules.skips_ignored and has_groups and predictors:
         is_ignored = not shows_demos(predictors, {name for one in training for name in one})
         if is_ignored and request.retrieve:
-            log.warning(
-                "the nearest examples are not tried: no predictor has an input and an output among their fields"
-            )
+            warn("the nearest examples are not tried: no predictor has an input and an output among their fields")
     space = Space(
         base=dict(base),
         demos=training,
@@ -348,7 +344,7 @@ def _with_teacher(space: Space, predictors: Sequence[Predictor], max_trials: int
         space = dataclasses.replace(space, traced=traced, teaches_first=bool(steps) and max_trials >= needed)
     if steps and not space.teaches_first and max_trials > 1:
         remedy = f"allow at least {needed} trials" if space.traced else "upgrade all nodes"
-        log.warning(f"the examples lack fields of {', '.join(steps)}, and no teacher can supply them; {remedy}")
+        warn(f"the examples lack fields of {', '.join(steps)}, and no teacher can supply them; {remedy}")
     return space
 
 
@@ -414,7 +410,7 @@ def _divide(
     if is_halved:
         _require_two(examples)
     elif shown:
-        log.warning(f"{len(shown)} examples are left out, because the base has them as demos")
+        warn(f"{len(shown)} examples are left out, because the base has them as demos")
     half, test = len(examples) // 2, list[Example]()
     if given_test is None:
         most = half - request.max_demos if is_halved else half
@@ -463,7 +459,7 @@ def unseen_part(given: Sequence[Example], used: Sequence[Example], key: Key | No
     if not (test := unseen(given, used, key)):
         raise InvalidInput("the test set has no example that the search does not use; give separate examples")
     if len(test) < len(given):
-        log.warning(f"{len(given) - len(test)} test examples are left out, because the search uses them too")
+        warn(f"{len(given) - len(test)} test examples are left out, because the search uses them too")
     return test
 
 

@@ -12,9 +12,9 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 import msgspec
-import structlog
 
 from meshnode.core.legacy_errors import reason_of
+from meshnode.core.run_warnings import warn
 from meshnode.core.serialization import pack
 from meshnode.core.text.json_text import to_json
 from meshnode.errors import AppError, InvalidInput, MeshError, Overloaded, UnknownMethod
@@ -33,8 +33,6 @@ from meshnode.optimization.search_space import Space, State
 from meshnode.programs.adapters import Predictor
 from meshnode.programs.state_validation import MODEL
 from meshnode.recovery import Reason
-
-log = structlog.get_logger("meshnode.optimization")
 
 BUILD_S = 300.0
 SAMPLES = 12  # candidates that must all be rejected; if only some are, only their trials fail
@@ -85,7 +83,7 @@ async def check_models(mesh: Mesh, models: Sequence[str]) -> None:
     offers = await offered_models(mesh) if len(models) > 1 else {}
     for model in models:
         if model in offers and offers[model].usd_in < 0:
-            log.warning(f"{model} has no known price, so it counts as free; set its price_input and price_output")
+            warn(f"{model} has no known price, so it counts as free; set its price_input and price_output")
 
 
 async def check_candidates(mesh: Mesh, program: str, space: Space, request: RunRequest, *, has_teacher: bool) -> None:
@@ -95,7 +93,7 @@ async def check_candidates(mesh: Mesh, program: str, space: Space, request: RunR
     if predictors is not None and (why := _why_demos_are_ignored(predictors, space, has_teacher=has_teacher)):
         if space.axes == ("demos",):
             raise InvalidInput(why)
-        log.warning(why)
+        warn(why)
 
 
 async def _require_applicable(mesh: Mesh, program: str, space: Space, request: RunRequest) -> None:

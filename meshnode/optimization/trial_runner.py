@@ -13,8 +13,8 @@ from functools import partial
 from typing import Any
 
 import msgspec
-import structlog
 
+from meshnode.core.run_warnings import warn
 from meshnode.core.serialization import pack
 from meshnode.core.text.json_text import to_json
 from meshnode.errors import AppError, InvalidInput
@@ -37,8 +37,6 @@ from meshnode.optimization.score_scale import demo_threshold, real_scores
 from meshnode.optimization.search_space import Candidate, Space, State, Trial
 from meshnode.programs.nearest_demos import fixed_demos
 from meshnode.programs.state_validation import MODEL, split_model
-
-log = structlog.get_logger("meshnode.optimization")
 
 MAX_FEEDBACK, FEEDBACK_CHARACTERS = 16, 500  # per trial, and per example
 MAX_COLLECTED_BYTES = 2 << 20  # of a teacher's demos, which repeat each step's context, and are in every checkpoint
@@ -72,7 +70,7 @@ class RunRateLimiter:
 class TrialRunner:
     """The evaluations of one run. on_change: called when one of them makes progress.
 
-    spent: by the whole run. warnings: those of all evaluations. scored: the examples of a trial that is complete.
+    spent: by the whole run. scored: the examples of a trial that is complete.
     is_replayable: its requests must not depend on timing, because a job may replay them.
     """
 
@@ -88,7 +86,6 @@ class TrialRunner:
         space: Space,
     ) -> None:
         self.spent: Spent | None = None
-        self.warnings: set[str] = set()
         self.scored, self.is_replayable = 0, request.in_process is not None
         self._costs: list[dict[int, float]] = []  # of each evaluation
         self._mesh, self._program, self._request, self._run, self._run_id = mesh, program, request, run, run_id
@@ -284,7 +281,8 @@ class TrialRunner:
             if row.prediction.get(BOOTSTRAPPED, True)  # None if it called no predictor
         }
         if not demos:
-            log.warning(f"none of the teacher's predictions scored {threshold:g}, so all demos are labeled examples")
+            lacking = ", and steps without labels get none" if self._space.teaches_first else ""
+            warn(f"none of the teacher's predictions scored {threshold:g}, so all demos are labeled examples{lacking}")
         if self._space.traced and (stored := fitting(list(demos.values()), MAX_COLLECTED_BYTES)):
             return {index: demo for index, demo in demos.items() if demo in stored}
         return demos
@@ -302,7 +300,6 @@ class TrialRunner:
             totals.append(evaluation.last.spent)
         if self._request.in_process is not None:
             totals.append(self._request.in_process.spent())
-        self.warnings |= evaluation.warnings
         self.spent = max(filter(None, reversed(totals)), key=lambda spent: (spent.calls, spent.usd), default=None)
         self._on_change()
 

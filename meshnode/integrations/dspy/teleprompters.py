@@ -90,7 +90,7 @@ class Optimize(Teleprompter):
         valset: Iterable[Any] | None = None,
         testset: Iterable[Any] | None = None,
     ) -> Any:
-        """Return a copy of `student` in its best state, with a `Report` in `report`. The base wins if it tests better.
+        """Return a copy of `student` in its best state, with a `Report` in `report`. A clearly better base wins.
 
         If `student` has its own attribute `report`, the report is in `mesh_report`.
 
@@ -114,7 +114,7 @@ class Optimize(Teleprompter):
             own = student.predictors()[0].lm or dspy.settings.lm
             base = next(({MODEL: name} for name, lm in models.items() if lm is own), {})
             found = self._search(program, type(student).__name__, base, list(models), trainset, valset, testset)
-            is_worse = found.held_out is not None and found.held_out.difference < 0 and not found.meets_target
+            is_worse = held_out.is_worse(found.held_out, meets_target=found.meets_target)
             chosen = found.trials[0 if is_worse else found.best]
             best = program.build(chosen.candidate.state)
         internals.mark_compiled(best)
@@ -186,7 +186,7 @@ class GEPA(MeshGEPA):
     def compile(self, student: Any, *, testset: Iterable[Any] | None = None, **options: Any) -> Any:
         """Return the best program, with a `Report` in `report`; see `dspy.GEPA`.
 
-        testset: examples for the held-out score, outside the budget. If the base does better there, it is the result.
+        testset: examples for the held-out score, outside the budget. A clearly better base is the result.
         """
         self._mesh_threads = lambda: slots_of(student)
         if testset is None:
@@ -205,7 +205,7 @@ class GEPA(MeshGEPA):
                 tuned.rows(examples, "testset")  # they get the same numbers
                 after = _wait_for(_rows_of(tuned, test))
         found = held_out.measure(test, before, after, inputs.key)
-        if is_worse := found is not None and found.difference < 0:
+        if is_worse := held_out.is_worse(found):
             details, best = getattr(best, "detailed_results", None), student.deepcopy()
             if details is not None:
                 best.detailed_results = details
