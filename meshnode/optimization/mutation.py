@@ -7,6 +7,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from itertools import product
 from typing import Any
 
+from meshnode.optimization.demo_groups import DemoGroups
 from meshnode.optimization.demo_kinds import further_demos
 from meshnode.optimization.search_space import Candidate, Domain, OneOf, Space, State, digest
 from meshnode.programs.nearest_demos import demo_count, fixed_demos
@@ -21,17 +22,17 @@ def starting_candidates(space: Space, rng: random.Random) -> list[Candidate]:
 
     Every built-in strategy proposes these first, so that none loses to them.
     """
-    bases = bases_by_model(space)
-    candidates = []
-    if space.groups is not None and space.solved:
-        demos = space.groups.typical(space.shown, rng)
-        candidates += [Candidate({**base, "demos": demos}, note="bootstrapped") for base in bases]
-    if space.groups is not None and space.shows_labeled:
-        demos = (space.labeled_groups or space.groups).typical(space.shown, rng)
-        candidates += [Candidate({**base, "demos": demos}, note="diverse demos") for base in bases]
-    if space.groups is None or not space.solved:  # otherwise they were tried before the teacher
-        candidates += other_models(space)
-    return candidates + further_candidates(space)
+
+    def typical(groups: DemoGroups, note: str) -> list[Candidate]:
+        demos = groups.typical(space.shown, rng)
+        return [Candidate({**base, "demos": demos}, note=note) for base in bases_by_model(space)]
+
+    if space.groups is None:
+        return other_models(space)
+    labeled = typical(space.labeled_groups or space.groups, "diverse demos") if space.shows_labeled else []
+    if space.solved:  # the other models were tried before the teacher
+        return typical(space.groups, "bootstrapped") + further_candidates(space) + labeled
+    return labeled + other_models(space) + further_candidates(space)
 
 
 def other_models(space: Space) -> list[Candidate]:

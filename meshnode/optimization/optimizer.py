@@ -303,7 +303,9 @@ class Optimizer:
         if self._request.wait_out_outages:  # otherwise the caller sees the failed trials in the result
             self._require_success(self._trials())
             await self._repeat_early_failures()
-        has_side_runs = isinstance(self._strategy, Gepa) or not self._space.shows_labeled  # only a teacher may have run
+        has_side_runs = isinstance(self._strategy, Gepa) or (
+            self._space.teaches_first and not self._space.shows_labeled
+        )
         await self._signal.check_trials(self._trials(), has_side_runs=has_side_runs)
 
     async def _prepare_demos(self, start: Trial) -> Trial:

@@ -338,7 +338,8 @@ async def _build_space(
 def _with_teacher(space: Space, predictors: Sequence[Predictor], max_trials: int) -> Space:
     """Return a new run's space with the teacher that its predictors need. Warns if it cannot have one."""
     steps = unlabeled_steps(predictors, {name for one in space.demos for name in one})
-    needed = max(1, len(space.models)) + 2  # each model's base, the teacher, and one set of its demos
+    kinds = 3 if space.retrieves_by and space.shows_labeled else 2  # the base, the teacher's demos, the nearest ones
+    needed = 1 + kinds * max(1, len(space.models))
     if space.rules.teaches_steps:
         traced = [one.name for one in predictors]
         space = dataclasses.replace(space, traced=traced, teaches_first=bool(steps) and max_trials >= needed)

@@ -139,7 +139,7 @@ async def test_a_small_budget_shortens_the_list_also_when_resumed(node):
     assert 12 <= len(found.state["demos"]) <= found.kinds[found.trials[1].candidate.note].demos < 64
     assert found.held_out.score == 100
     assert found.spent.usd <= 0.025
-    assert "the number of demos is limited to" in found.warnings[-1]
+    assert "the number of demos is limited to" in found.warnings[0]
     again = await node.optimize("paid", data, budget_usd=50, run=found.run, **options)
     assert (again.trials[1].candidate, again.complete) == (found.trials[1].candidate, True)
 

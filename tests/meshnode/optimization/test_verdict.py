@@ -36,6 +36,7 @@ def measured(right, count=40):
 TRIALS = [trial(0, 50), trial(1, 90, examples=32), trial(2, 60, dropped=True), trial(3, 75, 10, dropped=True)]
 SIMILAR = RaceAgain((0, 2))
 ALL = RaceAgain((0, 1, 2, 3))
+UNPAID = {SIMILAR: None, RaceAgain((0, 1, 2)): None}
 PASSED = measured(40)
 NARROW = measured(32)  # passes only the first test of its kind
 FAILED = measured(10)
@@ -52,9 +53,9 @@ TABLE = {
     "the rival's test is strict": ({1: FAILED, 2: NARROW}, {SIMILAR: trial(2, 72)}, 1, False, RunTest(3)),
     "the rival is below the target": ({1: FAILED}, {SIMILAR: trial(2, 60)}, 1, False, RunTest(3)),
     "the expensive one passes": ({1: FAILED, 3: NARROW}, {SIMILAR: None}, 3, True, None),
-    "all fail": ({1: FAILED, 3: FAILED}, {SIMILAR: None}, 1, False, ALL),
-    "no race is affordable": ({1: FAILED, 3: FAILED}, {SIMILAR: None, ALL: None}, 1, False, None),
-    "an early score loses the last race": ({1: FAILED, 3: FAILED}, {SIMILAR: None, ALL: trial(3, 80)}, 3, False, None),
+    "all fail": ({1: FAILED, 3: FAILED}, UNPAID, 1, False, ALL),
+    "no race is affordable": ({1: FAILED, 3: FAILED}, UNPAID | {ALL: None}, 1, False, None),
+    "an early score loses the last race": ({1: FAILED, 3: FAILED}, UNPAID | {ALL: trial(3, 80)}, 3, False, None),
 }
 
 
