@@ -24,7 +24,7 @@ OUTCOME_WARNINGS = "outcome_warnings"  # the summary key that lists those that a
 HEADER = "Meshnode-Warnings"  # a JSON list: a client's warnings about the input of the run that it requests
 MAX_WARNINGS = 40
 MAX_CHARS = 2000
-OMITTED = f"the run has more than {MAX_WARNINGS} warnings, and the others are omitted"
+OMITTED = "the run has too many warnings, so some are omitted"
 
 
 class RunWarnings:

@@ -16,6 +16,7 @@ from consensus.machines.runs import ACTIVE, UNFINISHED, Action, ControlRun, EndR
 from meshnode.cluster.security.keyring import KeyRing
 from meshnode.core.audit import current_actor, current_user
 from meshnode.core.host.setup_advice import set_price
+from meshnode.core.run_warnings import RunWarnings
 from meshnode.core.text.json_text import from_json
 from meshnode.detached.budget import apply_budget
 from meshnode.detached.copy_writer import CopyWriter
@@ -210,7 +211,11 @@ class DetachedRuns:
     async def _execute(self, record: RunRecord, writer: CopyWriter, live: LiveProgress) -> None:
         kind = self._kind(record.spec.kind)
         await apply_budget(self._mesh, record, writer)
-        with closing(self._mesh.live.provide(progress_topic(record), lambda: live)):
+        run = await writer.store.call(lambda store: store.load_run(record.run_id))
+        warnings = RunWarnings(partial(log.warning, run=record.run_id))
+        warnings.on_change = lambda: setattr(live, "warnings", list(warnings))
+        warnings.restore(run.summary, is_shown=True)
+        with warnings.until_closed(), closing(self._mesh.live.provide(progress_topic(record), lambda: live)):
             await kind.execute(record, writer, live)
 
 

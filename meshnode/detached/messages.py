@@ -108,6 +108,7 @@ class LiveProgress(msgspec.Struct):
 
     details: the executor's own report. A status shows its "waiting", "failed" and "failures". waiting_since,
     is_stopping: see `RunStatus`. is_copying: whether a new copy is being written; only a poll's reply says so.
+    warnings: a copy of the run's, so that a status need not read the run.
     """
 
     done: int = 0
@@ -117,6 +118,7 @@ class LiveProgress(msgspec.Struct):
     waiting_since: float | None = None
     is_stopping: bool = False
     is_copying: bool = False
+    warnings: list[str] = []
 
     @property
     def is_queued(self) -> bool:

@@ -13,10 +13,10 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, TypeVar
 
-import structlog
 from msgspec import to_builtins
 from msgspec.structs import replace
 
+from meshnode.core.run_warnings import warn
 from meshnode.core.serialization import pack, unpack
 from meshnode.core.text.json_text import to_json
 from meshnode.core.text.suggestions import did_you_mean
@@ -49,8 +49,6 @@ from meshnode.optimization.results import OptimizationProgress, OptimizationResu
 from meshnode.optimization.search_space import SEARCH_VERSION
 from meshnode.optimization.state_precheck import BuildOnly
 from meshnode.storage.copies import Part
-
-log = structlog.get_logger("meshnode.detached")
 
 R = TypeVar("R", EvaluationResult, OptimizationResult)
 
@@ -146,7 +144,7 @@ def _search_version(placement: Placement, options: Mapping[str, Any]) -> int:
             f"{older[0]} could take this run over, but its release has no option {newer[0]!r}; upgrade it, or run "
             "the optimization attached"
         )
-    log.warning(f"this run will neither race nor keep a test split, because {older[0]} runs an earlier release")
+    warn(f"this run will neither race nor keep a test split, because {older[0]} runs an earlier release")
     return 1
 
 

@@ -13,10 +13,10 @@ from pathlib import Path
 from typing import Any, ClassVar
 
 import msgspec
-import structlog
 
 from meshnode.cluster.security.keyring import KeyRing
 from meshnode.core.config.secrets import ConfiguredSecrets
+from meshnode.core.run_warnings import warn
 from meshnode.detached.chunks import Read, chunk_parts, read_chunks, read_in_thread, required_part
 from meshnode.detached.messages import ReadCopy
 from meshnode.errors import InvalidInput, MeshError, Unreachable
@@ -26,8 +26,6 @@ from meshnode.programs.tasks.tool_calls import retry_until_known
 from meshnode.shipping.project import Project, project_chunks, scan_project
 from meshnode.shipping.sealing import UNSEALED_WARNING, OpenedProject, Sealer, has_settings, older_hosts
 from meshnode.storage.copies import Delta, Part, Section
-
-log = structlog.get_logger("meshnode.detached")
 
 MANIFEST = -100_000  # the chunks of the content follow
 #: A stored option that earlier releases reject, so that they never execute a shipped run with their own app.
@@ -63,7 +61,7 @@ class Shipment:
     async def stored_parts(self, mesh: Mesh, keys: KeyRing | None, run_id: str) -> AsyncIterator[Part]:
         """Like `parts`, with the settings encrypted. The manifest comes last."""
         if (older := older_hosts(mesh.members())) and has_settings(self.project):
-            log.warning(UNSEALED_WARNING, run=run_id, hosts=older)
+            warn(f"{UNSEALED_WARNING}: {', '.join(older)}")
         sealer = Sealer(self.project, None if older else keys)
         content = sealer.content(read_in_thread(project_chunks(self.folder, self.project)))
         async for part in chunk_parts(MANIFEST + 1, content):

@@ -28,6 +28,7 @@ class RunStatus(msgspec.Struct, frozen=True, kw_only=True):
     spent_usd: the cost that servers have reported. unconfirmed_usd: see `Spent`. Both are None without any request.
     spend_lacks: the unreachable nodes, whose last records those two may lack.
     progress: the executor's own report; None unless it is running. unit: of `done` and `total`.
+    warnings: all of the run's warnings so far.
     """
 
     run: str
@@ -55,6 +56,7 @@ class RunStatus(msgspec.Struct, frozen=True, kw_only=True):
     is_stopping: bool = False
     spend_lacks: list[str] = []
     unit: str = ""
+    warnings: list[str] = []
 
     def format_done(self) -> str:
         """Format the amount of finished work."""
@@ -139,6 +141,7 @@ def status_of(
         waiting_since=(live or known).waiting_since if is_active else None,
         is_stopping=live is not None and live.is_stopping,
         unit=kind.unit,
+        warnings=(stored or live or known).warnings,
     )
 
 

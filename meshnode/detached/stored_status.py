@@ -55,6 +55,15 @@ def status_in(page: Delta) -> StoredStatus:
     return status
 
 
+def first_status(warnings: list[str]) -> Part:
+    """Return the status of a run whose submission has warnings."""
+    return _as_part(StoredStatus(progress=LiveProgress(warnings=warnings)))
+
+
+def _as_part(status: StoredStatus) -> Part:
+    return Part(STATUS_PART, to_json(msgspec.to_builtins(status)))
+
+
 async def load_status(store: LocalStore, run_id: str) -> StoredStatus:
     """Read a run's status from this node's copy. Raises StorageError."""
     return status_in(await store.read(run_id, "parts", STATUS_PART - 1))
@@ -123,7 +132,9 @@ class StatusWriter:
         if (stored := self._stored) is None:
             return
         latest = self._live if self._live.details is not None else stored.progress or self._live
-        progress = replace(latest, waiting_since=waiting_since, is_stopping=False)
+        progress = replace(
+            latest, waiting_since=waiting_since, is_stopping=False, warnings=self._live.warnings or latest.warnings
+        )
         try:
             await self._save(replace(stored, progress=progress, refusals=refusals))
         except MeshError as error:
@@ -132,5 +143,5 @@ class StatusWriter:
     async def _save(self, status: StoredStatus) -> None:
         status = replace(status, notified=self._notified() or status.notified)
         if status != self._stored:
-            await self._writer.write(Delta(parts=[Part(STATUS_PART, to_json(msgspec.to_builtins(status)))]))
+            await self._writer.write(Delta(parts=[_as_part(status)]))
             self._stored = status

@@ -9,12 +9,14 @@ from copy import copy as shallow_copy
 from functools import partial
 from typing import Any
 
+import structlog
 from msgspec import to_builtins
 from msgspec.structs import replace
 
 from consensus.machines.runs import ControlRun, Copy, CreateChildRun, CreateRun, CreateSweepMember, RunSpec, sweep_of
 from meshnode.cluster.security.keyring import KeyRing
 from meshnode.core.fan_out import alive_peers, request_all
+from meshnode.core.run_warnings import WARNINGS, collect_warnings, current_warnings
 from meshnode.detached import inputs
 from meshnode.detached.children import Parent, find_parent
 from meshnode.detached.chunks import Read, read_in_thread
@@ -26,6 +28,7 @@ from meshnode.detached.reused_rows import Destination, RowSource, reuse_rows
 from meshnode.detached.run_kind import PreparedSubmission, RunKind, Submission
 from meshnode.detached.shipment import SHIPS_CODE, Shipment
 from meshnode.detached.status import POLL_S
+from meshnode.detached.stored_status import first_status
 from meshnode.detached.transfer import write_copy
 from meshnode.errors import InvalidInput, MeshError, OutcomeUnknown, StorageError, Unreachable
 from meshnode.evaluation.dataset import Examples
@@ -41,6 +44,8 @@ from meshnode.storage.copies import Delta, Part, fence_of
 from meshnode.storage.growth_limit import FULL
 from meshnode.storage.runs import MESH, NAME, Checkpoint, Run, new_run, storable
 from meshnode.workers.deploy.pinning import deployed_code
+
+log = structlog.get_logger("meshnode.detached")
 
 ABORT_S = 10.0
 
@@ -95,8 +100,9 @@ class Submitter:
         options = {name: value for name, value in given.items() if value is not None}
         options = validated("a detached run", kind.options, options, budget_means=kind.budget_means)
         settings = {name: value for name in DetachedOptions.__annotations__ if (value := options.pop(name, None))}
-        prepared = await kind.prepare(Submission(self._mesh, self._placement, program, examples, options, given))
-        return await self._store(prepared, {**settings, **prepared.settings}, parent)
+        with collect_warnings(log.warning):
+            prepared = await kind.prepare(Submission(self._mesh, self._placement, program, examples, options, given))
+            return await self._store(prepared, {**settings, **prepared.settings}, parent)
 
     async def parent(self) -> Parent | None:
         """Return the job that pays for this process's submissions, if any. Raises InvalidInput or NoLeader."""
@@ -118,7 +124,7 @@ class Submitter:
     ) -> None:
         """Choose a run's copies, upload its data to them and commit its record. A failure removes the uploads.
 
-        The stored run is marked as detached, and gets the name and submitter of `spec`.
+        The stored run is marked as detached, and gets the name and submitter of `spec` and the `current_warnings`.
         webhook: the result of `webhook_part`, if the run posts notifications.
         total: called after the upload, for a run whose `spec.total` is unknown until then.
         placement: for a run that only some hosts can execute. reused: a run whose rows this one starts with.
@@ -139,6 +145,9 @@ class Submitter:
                     await self._upload(run.run_id, copies, delta)
                 if webhook is not None:
                     await self._upload(run.run_id, copies, Delta(parts=[webhook]))
+                if warnings := current_warnings().to_summary():  # reading the data may have added some
+                    run = replace(run, summary=(run.summary or {}) | warnings)
+                    await self._upload(run.run_id, copies, Delta(run, parts=[first_status(warnings[WARNINGS])]))
                 if reused is not None:
                     destinations = [self._destination(run.run_id, one, reused, holders) for one in copies]
                     await reuse_rows(run, reused, destinations)

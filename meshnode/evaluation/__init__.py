@@ -8,6 +8,7 @@
     conditions         record what a run measured; `pinning` fixes it
     row_aggregator     orders rows and tracks progress
     results            the result types
+    result_warnings    warns of the reasons to distrust a result
     run_writer         creates, resumes and ends a run in a run store; `journal` writes its rows
 
 Guarantees: every example is counted exactly once. A program's exception is one failed row. Infrastructure failures are

@@ -10,6 +10,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from meshnode.core.run_warnings import current_warnings
 from meshnode.core.serialization import pack
 from meshnode.evaluation.coordinator import Evaluation, Settings
 from meshnode.evaluation.dataset import digest_of
@@ -26,7 +27,6 @@ class BatchedEvaluation:
     rows: the finished ones by index into `examples`, with predictions only if `settings.keep_results`.
     costs: their model cost in dollars, where it is known. evaluated: the program runs of the batches that have ended.
     running: the progress of the others. last: the result of the latest batch that has ended.
-    warnings: see `EvaluationResult`.
     on_change: called when any of these has changed.
     """
 
@@ -48,6 +48,7 @@ class BatchedEvaluation:
         self.warnings: set[str] = set()
         self.on_change: list[Callable[[], None]] = []
         self._mesh, self._program, self._settings = mesh, program, settings
+        self._warnings = current_warnings()  # the variants of a race are separate runs
         self._run, self._trial = run, trial
         self._began, self._ended, self._retries = math.inf, 0.0, 0
         self._to_retry: dict[int, tuple[Row, bytes]] = {}  # stored failures, whose prediction may be reused
@@ -91,12 +92,12 @@ class BatchedEvaluation:
             else _BatchJournal(self._run, self._trial, missing, self._to_retry),
         )
         try:
-            await evaluation.run()
+            with self._warnings.as_current():
+                await evaluation.run()
         finally:
             self.last = result = evaluation.result()
             await self._add(rows)
             self.evaluated += result.examples
-            self.warnings.update(result.warnings)
             self._ended = time.monotonic()
             self._retries += result.retries
             self.running.pop(missing[0], None)
@@ -119,7 +120,6 @@ class BatchedEvaluation:
             resumed=len(indexes) - self.evaluated,
             seconds=max(0.0, self._ended - self._began),
             retries=self._retries,
-            warnings=sorted(self.warnings),
             run=None if self._run is None else self._run.run_id,
         )
 

@@ -9,6 +9,7 @@ from typing import Any
 
 import structlog
 
+from meshnode.core.run_warnings import warn
 from meshnode.core.serialization import pack, unpack
 from meshnode.errors import MeshError
 from meshnode.evaluation.scheduler.eligible_nodes import can_run
@@ -53,9 +54,8 @@ async def budget_gaps(mesh: Mesh, program: str, tags: Mapping[str, str]) -> list
 
 
 async def warn_of_budget_gaps(mesh: Mesh, program: str, tags: Mapping[str, str]) -> None:
-    """Log the result of `budget_gaps`."""
-    for warning in await budget_gaps(mesh, program, tags):
-        log.warning(warning)
+    """Add the result of `budget_gaps` to the current run's warnings."""
+    warn(*await budget_gaps(mesh, program, tags))
 
 
 async def _inspect_at(mesh: Mesh, node_id: str, program: str, state: bytes | None) -> dict[str, Any]:

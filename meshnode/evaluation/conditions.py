@@ -10,6 +10,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from functools import lru_cache
 from typing import Any
 
+from meshnode.core.run_warnings import WARNINGS, sanitized
 from meshnode.core.text.counts import counted
 from meshnode.core.text.json_text import from_json, to_json
 from meshnode.programs.tasks.observation import Fact, fact
@@ -18,6 +19,7 @@ from meshnode.programs.tasks.result import TaskReply
 MAX_NAMES = 2000
 MAX_VALUES = 20  # per name
 SHOWN_CHARS = 60
+RETRY_HINT = "run them again with --resume RUN --retry-failed"
 
 #: The placeholder app version of rows that an earlier release stored.
 UNRECORDED = fact("app", "", "not recorded")
@@ -90,6 +92,13 @@ def _as_json(digest: str) -> str:
     return fact("", "", digest)[2]
 
 
+def warnings_of(report: Mapping[str, Any]) -> list[str]:
+    """Return the warnings of a run's summary, result or status, also if an earlier release has made it."""
+    listed = report.get(WARNINGS) or [report.get("warning")]
+    derived = [*measurement_warnings(report), report.get("save_error")]
+    return list(dict.fromkeys(sanitized(text) for text in (*listed, *derived) if text))
+
+
 def measurement_warnings(summary: Mapping[str, Any]) -> list[str]:
     """Return the reasons to distrust a result, given its summary."""
     found = []
@@ -97,12 +106,19 @@ def measurement_warnings(summary: Mapping[str, Any]) -> list[str]:
         found.append(f"the result is mixed, because this changed during the run: {'; '.join(changes)}")
     if count := summary.get("truncated"):
         found.append(f"{count} of {summary['examples']} rows had a response truncated by max_tokens; raise that limit")
-    model, has_rows = summary.get("model"), summary["examples"] > summary.get("failed", 0)
-    if model and has_rows and model not in summary.get("conditions", {}).get("models", ()):
+    model = summary.get("model")
+    if (
+        model
+        and summary["examples"] > summary.get("failed", 0)
+        and model not in summary.get("conditions", {}).get("models", ())
+    ):
         found.append(f"choosing {model} had no effect: the program sent no request through DSPy or session.models")
     for name, count in summary.get("metric_errors", {}).items():
         rows = counted(count, "row")
         found.append(f"the metric {name} raised on {rows} and scored 0 there; their feedback has the error")
+    if count := summary.get("infrastructure_failed"):
+        hint = RETRY_HINT.replace("RUN", summary["run"]) if "run" in summary else "try --wait-out-outages"
+        found.append(f"{counted(count, 'row')} failed because of a server or the network, not the program; {hint}")
     return found
 
 

@@ -25,11 +25,12 @@ from msgspec.structs import replace as replace_in
 
 from meshnode.core.decode_errors import UNDECODABLE
 from meshnode.core.legacy_errors import reason_of
+from meshnode.core.run_warnings import collect_warnings, warn, warn_of_outcome
 from meshnode.core.serialization import pack, unpack
 from meshnode.core.task_context import TaskContext
 from meshnode.core.text.redaction import hide_in_text
 from meshnode.errors import AppError, BudgetUsedUp, InvalidInput, MeshError, MeshTimeout, WorkerCrashed
-from meshnode.evaluation.conditions import UNRECORDED, facts_of, measurement_warnings
+from meshnode.evaluation.conditions import UNRECORDED, facts_of
 from meshnode.evaluation.dataset import Examples, as_mapping, batches, digest_of, packed_pair, size_of
 from meshnode.evaluation.failures import budget_error_in_reply, budget_error_of
 from meshnode.evaluation.journal import Journal, RunJournal
@@ -39,6 +40,7 @@ from meshnode.evaluation.outages import summarize
 from meshnode.evaluation.pending import PendingExample
 from meshnode.evaluation.pinning import PINNED, Pins
 from meshnode.evaluation.request import EvaluationRequest, evaluation_request, prepare
+from meshnode.evaluation.result_warnings import with_warnings
 from meshnode.evaluation.results import EvaluationResult, Progress, Row, Spent
 from meshnode.evaluation.row_aggregator import RowAggregator
 from meshnode.evaluation.run_writer import open_run
@@ -59,6 +61,7 @@ from meshnode.programs.nearest_demos import NEAREST_FORMAT, may_retrieve
 from meshnode.programs.state_validation import split_model
 from meshnode.programs.tasks.observation import TaskOptions
 from meshnode.programs.tasks.result import OWN_TIMEOUT, BatchScore
+from meshnode.programs.tasks.run_context import current_run
 from meshnode.recovery import Reason
 from meshnode.storage.runs import NAME
 
@@ -114,6 +117,13 @@ async def run_evaluation(
     mesh: Mesh, program: str, examples: Examples, request: EvaluationRequest, pins: Pins | None
 ) -> EvaluationResult:
     """Prepare a request, open its run, and evaluate the examples that have no row yet."""
+    with collect_warnings(log.warning):
+        return await _run_evaluation(mesh, program, examples, request, pins)
+
+
+async def _run_evaluation(
+    mesh: Mesh, program: str, examples: Examples, request: EvaluationRequest, pins: Pins | None
+) -> EvaluationResult:
     prepared = await prepare(mesh, program, request, pins)
     async with open_run(request, prepared) as run, AsyncExitStack() as stack:
         # A resumed run keeps what it started with.
@@ -135,8 +145,8 @@ async def run_evaluation(
             on_row=request.on_row,
             run=journal,
         ).run()
-    for warning in measurement_warnings(result.summary()):
-        log.warning(warning)
+        budget_usd = current_run().budget_usd if stored.get("detached") else request.budget_usd
+        result = with_warnings(result, has_budget=budget_usd is not None and not request.predictions)
     return replace_in(result, run=None, save_error=run.save_error) if run is not None and run.save_error else result
 
 
@@ -284,7 +294,7 @@ class Evaluation:
             self._report()
         result = self.result()
         for name, why in result.unable.items():
-            log.warning(f"{name} can't run {self._program!r}, and got no work: {why}")
+            warn(f"{name} can't run {self._program!r}, and got no work: {why}")
         return result
 
     async def _store_rest(self, journal: RunJournal) -> bool:
@@ -328,7 +338,7 @@ class Evaluation:
             unable=unable,
             run=None if self._journal is None else self._journal.run_id,
         )
-        settings, result = self._settings, replace_in(result, warnings=sorted(self._executor.warnings))
+        settings = self._settings
         return replace_in(result, spent=self._spent, cost_usd=self._cost_usd, name=settings.name, model=settings.model)
 
     # -- examples -----------------------------------------------------------------------------------------------------
@@ -434,7 +444,7 @@ class Evaluation:
                 raise MeshError(nothing_succeeded(error))
             if self._settings.repeats_server_failures:
                 raise MeshError(f"an outage did not end: {summarize(error)}; continue once the server is back")
-            log.warning(nothing_succeeded(error))
+            warn_of_outcome(nothing_succeeded(error))
             self.stop()
 
     async def _poll_spend(self) -> None:
@@ -584,7 +594,7 @@ class Evaluation:
         for name in node_errors.keys() - self._warned - {other}:
             self._warned.add(name)
             what = " ".join(node_errors[name].split())[:300]
-            log.warning(f"{name} fails where {other} succeeds, so it will get less work: {what}")
+            warn(f"{name} fails where {other} succeeds, so it will get less work: {what}")
 
     # -- rows ---------------------------------------------------------------------------------------------------------
 

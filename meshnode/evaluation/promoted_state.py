@@ -12,14 +12,11 @@ from contextlib import suppress
 from functools import lru_cache
 from typing import NamedTuple
 
-import structlog
-
 from consensus.machines.formats import SINCE
 from consensus.machines.promotions import Promote, Version
+from meshnode.core.run_warnings import warn
 from meshnode.errors import MeshError, NoLeader
 from meshnode.mesh import Mesh, State
-
-log = structlog.get_logger("meshnode.evaluation")
 
 BARRIER_S = 2.0
 EMPTY = b"{}"
@@ -74,7 +71,7 @@ async def promotion_for_run(mesh: Mesh, program: str) -> Promotion:
     try:
         return await starting_promotion(mesh, program)
     except NoLeader:
-        log.warning(f"evaluating {program!r} without its promoted state, which is unknown until there is a leader")
+        warn(f"evaluating {program!r} without its promoted state, which is unknown until there is a leader")
         return AS_BUILT
 
 

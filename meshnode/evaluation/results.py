@@ -106,7 +106,7 @@ class EvaluationResult(msgspec.Struct, frozen=True, kw_only=True):
     conditions: what was measured; see `conditions`. mixed: the conditions that changed during the run.
     name, model: the options of these names.
     failures: the number of failed rows by cause, largest first.
-    warnings: how the program behaved differently than it would in one Python process.
+    warnings: all of the run's warnings, including those from before a resume.
     """
 
     score: float

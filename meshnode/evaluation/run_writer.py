@@ -21,6 +21,7 @@ import msgspec
 
 from meshnode.core.cleanup import uninterrupted
 from meshnode.core.host.user_directories import unix_user
+from meshnode.core.run_warnings import current_warnings
 from meshnode.errors import AppError, InvalidInput, MeshError, TooLarge, UnknownMethod
 from meshnode.evaluation import forward_rows
 from meshnode.evaluation.request import METRICS, PROMOTION, PreparedRun, RunRequest
@@ -42,6 +43,8 @@ _OMITTED = {METRICS: None, "model": None}  # settings that are stored only if se
 class OpenRun:
     """A run that this process writes, until `close`. Methods block; rows may be added from several threads.
 
+    It stores the `current_warnings`, and adds those of a resumed run to them.
+
     runs: a store or its URL; by default the user's. resume: the id or name of a run to resume there.
     run_id: resume the run with this id, or create it.
 
@@ -60,6 +63,7 @@ class OpenRun:
         self.is_background = durability == "background"
         self.state = prepared.state  # a resumed run keeps the promoted state that it started with
         self.resumed_from: Runs | None = None
+        self._warnings = current_warnings()
         self._outcome: tuple[State, Mapping[str, Any] | None] | None = None
         self._score: tuple[float, int] | None = None
         self._has_rows = self._is_discarded = False
@@ -75,7 +79,8 @@ class OpenRun:
             self.run = self._open(prepared, resume, run_id)
             self._stack = stack.pop_all()
         self.run_id = self.run.run_id
-        self._heartbeat = RunHeartbeat(self.store, self.run_id)
+        self._heartbeat = RunHeartbeat(self.store, self.run_id, self._warnings)
+        self._heartbeat.store_warnings()
 
     @property
     def save_error(self) -> str | None:
@@ -91,6 +96,7 @@ class OpenRun:
         """Store rows of a trial atomically."""
         self._has_rows = True
         try:
+            self._heartbeat.store_warnings()  # first, because a resumed run does not repeat the rows that caused them
             TrialRows(self.run_id, trial).add(self.store, rows)
         except Exception as error:
             if not self.is_background:
@@ -128,8 +134,13 @@ class OpenRun:
                 with suppress(MeshError):  # do not mask the original error
                     self.store.delete_run(self.run_id)
                 return
-            unchanged = (self.run.state, self.run.summary) if is_untouched and self.resumed_from is not None else None
-            self.store.end_run(self.run_id, *(self._outcome or unchanged or ("failed", None)))
+            if self._outcome is None and is_untouched and self.resumed_from is not None:
+                self.store.end_run(self.run_id, self.run.state, self.run.summary)
+                return
+            state, summary = self._outcome or ("failed", None)
+            if warnings := self._warnings.to_summary():
+                summary = {**(summary or {}), **warnings}
+            self.store.end_run(self.run_id, state, summary)
             if self._score is not None:
                 self.store.append_metric(self.run_id, "score", self._score[0], step=self._score[1])
 
@@ -160,7 +171,8 @@ class OpenRun:
         if prepared.kind != forward_rows.KIND:  # a DSPy session's program is only a title
             identity = {"program": prepared.program, **identity}
         _check_resumable(found, prepared.kind, identity)
-        claim_run(store, found.run_id)
+        self._warnings.restore(found.summary)
+        claim_run(store, found.run_id, self._warnings.to_summary())
         self.resumed_from = store
         return found
 

@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
+from meshnode.core.run_warnings import collect_warnings, log_once
 from meshnode.errors import InvalidInput, MeshError, RemoteError
 from meshnode.evaluation.coordinator import Evaluation, Settings
 from meshnode.evaluation.dataset import fields_of
@@ -73,7 +74,7 @@ async def call_program(
 ) -> ProgramResponse:
     """Run a program on an eligible node. state: see `state_loading`; by default, the promoted one.
 
-    on_warning: receives each of `EvaluationResult.warnings`.
+    on_warning: receives each of the call's warnings.
 
     Raises RemoteError for a program exception (`code` is its type name), and anything that `evaluate` raises. If the
     program did not finish, the RemoteError's `__cause__` is the MeshError that says why.
@@ -98,9 +99,10 @@ async def call_program(
     )
     call = _SingleCall(mesh, program, [fields], settings)
     call.user = user
-    result = await call.run()
+    with collect_warnings(log_once) as warnings:
+        result = await call.run()
     if on_warning is not None:
-        for warning in result.warnings:
+        for warning in warnings:
             on_warning(warning)
     [row] = result.results
     if row.error is not None:

@@ -7,8 +7,10 @@ from contextlib import AsyncExitStack, aclosing
 from uuid import uuid4
 
 import msgspec
+import structlog
 from msgspec.structs import asdict, replace
 
+from meshnode.core.run_warnings import RunWarnings, active_warnings
 from meshnode.errors import InvalidInput
 from meshnode.evaluation.batched import BatchedEvaluation
 from meshnode.evaluation.coordinator import Settings
@@ -17,10 +19,13 @@ from meshnode.evaluation.pinning import PINNED, Pins
 from meshnode.evaluation.race_runner import RaceRunner, slots_for
 from meshnode.evaluation.racing import Race, shuffled
 from meshnode.evaluation.request import EvaluationRequest, prepare
+from meshnode.evaluation.result_warnings import with_warnings
 from meshnode.evaluation.results import EvaluationResult
 from meshnode.evaluation.run_writer import open_run
 from meshnode.mesh import Mesh
 from meshnode.models.limits.run_budget import within_budget
+
+log = structlog.get_logger("meshnode.evaluation")
 
 
 class RaceProgress(msgspec.Struct, frozen=True):
@@ -49,11 +54,16 @@ async def race_variants(
     read = [example async for batch in batches(examples, first.limit) for example in batch]
     if not (data := [as_mapping(example, index) for index, example in enumerate(read)]):
         raise InvalidInput("the data set is empty; give at least one example")
-    prepared = {label: await prepare(mesh, program, request, pins) for label, request in requests.items()}
+    warnings = {label: RunWarnings(log.warning, active_warnings.get()) for label in requests}
+    prepared = {}
+    for label, request in requests.items():
+        with warnings[label].as_current():
+            prepared[label] = await prepare(mesh, program, request, pins)
     async with AsyncExitStack() as stack:
         runs, entrants = {}, {}
         for label, request in requests.items():
-            run = runs[label] = await stack.enter_async_context(open_run(request, prepared[label]))
+            with warnings[label].as_current():
+                run = runs[label] = await stack.enter_async_context(open_run(request, prepared[label]))
             if run is not None:
                 run.end("stopped", None)  # if the race is interrupted
             settings = replace(
@@ -64,7 +74,8 @@ async def race_variants(
                 total=None,
             )
             await stack.enter_async_context(within_budget(mesh, settings.run_id, settings.budget_usd))
-            entrants[label] = BatchedEvaluation(mesh, program, data, settings, run)
+            with warnings[label].as_current():
+                entrants[label] = BatchedEvaluation(mesh, program, data, settings, run)
         race = Race(entrants, len(data))
         runner = RaceRunner(race, entrants, shuffled(len(data), 0), lambda: slots_for(mesh, program, first.tags))
         async with aclosing(runner.steps()) as steps:
@@ -76,6 +87,8 @@ async def race_variants(
                     on_progress(RaceProgress(done, list(race.dropped), race.leader))
         results = {label: await entrant.result() for label, entrant in entrants.items()}
         for label, run in runs.items():
+            with warnings[label].as_current():
+                results[label] = with_warnings(results[label], has_budget=requests[label].budget_usd is not None)
             if run is not None:
                 run.end_with(results[label])
     return {

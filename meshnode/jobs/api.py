@@ -21,8 +21,9 @@ from channels.text import readable
 from consensus.machines.runs import SWEEP_ID, Copy, RunRecord, RunSpec, member_id, sweep_of
 from meshnode.cluster.security.keyfile import KeyFile, make_key
 from meshnode.cluster.security.keyring import KeyRing
-from meshnode.core.audit import audit, current_actor, current_user
+from meshnode.core.audit import audit, current_user
 from meshnode.core.cleanup import uninterrupted
+from meshnode.core.run_warnings import collect_warnings, current_warnings, listen_for_warnings, warn
 from meshnode.detached.api import DetachedRuns, RunHandle
 from meshnode.detached.children import Parent
 from meshnode.detached.chunks import chunk_parts, read_in_thread
@@ -52,7 +53,7 @@ from meshnode.jobs.reader import JobReader, JobResult
 from meshnode.jobs.recovery import maintain_folders
 from meshnode.jobs.replay.notes import choice_pages
 from meshnode.jobs.replay.shared_attempt import decision_parts
-from meshnode.jobs.request import JobOptions, JobRequest, Package, package
+from meshnode.jobs.request import DROPPED_BUDGET, JobOptions, JobRequest, Package, package
 from meshnode.jobs.reuse import FOLDER_SETTING, SERVERS_SETTING, Reuse, exported_servers, newest_here, why_no_match
 from meshnode.jobs.sweeps import grid
 from meshnode.jobs.sweeps.handle import SweepHandle
@@ -117,7 +118,8 @@ class Jobs:
         or NoLeader.
         """
         packed = await self._package(command, folder, options)
-        return await self.submit_stream(packed.request, _content(packed))
+        with listen_for_warnings(log.warning, packed.warnings):
+            return await self.submit_stream(packed.request, _content(packed))
 
     async def submit_stream(self, request: JobRequest, content: AsyncIterable[bytes]) -> JobHandle:
         """Submit a job whose files arrive as a stream: their contents, concatenated in the order of the project."""
@@ -144,7 +146,8 @@ class Jobs:
         A value replaces `{NAME}` in the arguments, `env` and `stdin`. `name`, `budget_usd` and `reuse` are the sweep's.
         """
         packed = await self._package(command, folder, {**options, "each": grid.as_strings(each)})
-        return await self.sweep_stream(packed.request, _content(packed))
+        with listen_for_warnings(log.warning, packed.warnings):
+            return await self.sweep_stream(packed.request, _content(packed))
 
     async def sweep_stream(self, request: JobRequest, content: AsyncIterable[bytes]) -> SweepHandle:
         """Submit a sweep whose files arrive as for `submit_stream`. A failure cancels the members so far."""
@@ -261,30 +264,38 @@ class Jobs:
         webhook = None if request.notify is None else webhook_part(request.notify)
         placement, keys = self._placement_for(request)
         run, reused = await self._new_run(request, run_id)
-        earlier = None if reused is None else self._mesh.state.machine.runs.get(reused.run_id)
-        is_from_python = current_actor().name.startswith("unix:")  # the command line has its own warning
-        if is_from_python and parent is None and earlier is not None and earlier.budget and request.budget_usd is None:
-            log.warning("the job has no budget, unlike the one that it reuses", run=run.run_id, reused=earlier.run_id)
         created_ms = int(run.created * 1000)
         spec = RunSpec(KIND, request.title, "", members, request.name or "", created_ms, run.settings["by"])
         older = older_hosts(self._mesh.members())
-        if older and has_settings(request.project):
-            log.warning(UNSEALED_WARNING, run=run.run_id, hosts=older)
-        deltas = _deltas(run, request, content, reused, keys, values, is_sealed=not older)
-        await self._detached.submitter.commit(
-            run,
-            spec,
-            request.budget_usd,
-            deltas,
-            placement=placement,
-            webhook=webhook,
-            reused=None if reused is None else _rows_of(reused),
-            parent=parent,
-            sweep_budget_usd=sweep_budget_usd,
-        )
+        with collect_warnings(log.warning):
+            if older and has_settings(request.project):
+                warn(f"{UNSEALED_WARNING}: {', '.join(older)}")
+            if reused is not None and parent is None:
+                await self._warn_of_reuse(
+                    reused, request, request.budget_usd if sweep_budget_usd is None else sweep_budget_usd
+                )
+            deltas = _deltas(run, request, content, reused, keys, values, is_sealed=not older)
+            await self._detached.submitter.commit(
+                run,
+                spec,
+                request.budget_usd,
+                deltas,
+                placement=placement,
+                webhook=webhook,
+                reused=None if reused is None else _rows_of(reused),
+                parent=parent,
+                sweep_budget_usd=sweep_budget_usd,
+            )
         if self._mesh.me.role == "node":  # a client's log is its user's terminal
             audit("job.submit", target=run.run_id, by=spec.by)
         return _as_job(await self._detached.submitted(run.run_id, KIND))
+
+    async def _warn_of_reuse(self, reused: JobReader, request: JobRequest, budget_usd: float | None) -> None:
+        warn(await self._reuse_warning(reused, request.env | request.secrets))
+        earlier = self._mesh.state.machine.runs.get(reused.run_id)
+        if earlier is not None and earlier.budget and budget_usd is None:
+            dropped = f"the budget of job {earlier.run_id}, {earlier.budget:g} USD"
+            warn(DROPPED_BUDGET.format(what="job", dropped=dropped))
 
     async def get(self, run: str) -> JobHandle:
         """Return the handle for a job's id, for the newest run with a name, or for "last". Raises InvalidInput."""
@@ -347,6 +358,7 @@ class Jobs:
             reuse = await self.check_reuse(request.reuse, folder, command.variables)
             request = msgspec.structs.replace(request, reuse=reuse.run)
             on_reuse(reuse)
+            warn(reuse.warning)
         invocation = Invocation(command, notify, request.budget_usd is not None, proxy, line_with_proxy)
         settings = {FOLDER_SETTING: folder, SERVERS_SETTING: " ".join(exported_servers(command.variables))}
         site, writer, job = await self._store_here(request, read_in_thread(iter(())), settings)
@@ -363,7 +375,11 @@ class Jobs:
         """Create a job in this process's own run store, without a record in the mesh."""
         store, keys = self._detached.store, KeyRing(KeyFile((make_key(),)))  # its secrets die with this process
         run, reused = await self._new_run(request)
-        run = msgspec.structs.replace(run, settings={**run.settings, **(settings or {})})
+        run = msgspec.structs.replace(
+            run,
+            settings={**run.settings, **(settings or {})},
+            summary=(run.summary or {}) | current_warnings().to_summary(),
+        )
         async for delta in _deltas(run, request, content, reused, keys):
             await store.write(run.run_id, fence_of(0), msgspec.structs.replace(delta, run=run, creates=True))
         if reused is not None:
@@ -398,11 +414,15 @@ class Jobs:
 
     async def check_reuse(self, name: str, folder: str, variables: Mapping[str, str]) -> Reuse:
         """Return what `reuse` would mean for a command in a folder, with these base URLs. Raises InvalidInput."""
-        job, settings = await self._find(name, folder), dict[str, Any]()
+        job = await self._find(name, folder)
+        command = readable(shlex.join((await job.spec()).command))[:120]
+        return Reuse(job.run_id, command, await self._reuse_warning(job, variables))
+
+    async def _reuse_warning(self, job: JobReader, variables: Mapping[str, str]) -> str:
+        settings: dict[str, Any] = {}
         with suppress(InvalidInput):  # a job that other hosts store has exported nothing
             settings = (await self._detached.store.call(lambda store: store.load_run(job.run_id))).settings
-        warning = await why_no_match(job, settings.get(SERVERS_SETTING, "").split(), self._site().models, variables)
-        return Reuse(job.run_id, readable(shlex.join((await job.spec()).command))[:120], warning)
+        return await why_no_match(job, settings.get(SERVERS_SETTING, "").split(), self._site().models, variables)
 
     async def _find(self, name: str, folder: str = "") -> JobReader:
         """Return the job with an id, or the newest with a name or "last": in the mesh, or run on this machine."""
@@ -494,7 +514,9 @@ async def _deltas(
     sealer = Sealer(request.project, keys if is_sealed else None)
     spec = request.spec(seed=secrets.randbits(32) if reused is None else (await reused.spec()).seed)
     spec = msgspec.structs.replace(spec, values=values or {}, env=_without(spec.env, sealer.variable_names))
-    yield Delta(parts=[json_part(parts.SPEC, spec), json_part(parts.STATE, JobState())])
+    yield Delta(
+        parts=[json_part(parts.SPEC, spec), json_part(parts.STATE, JobState(warnings=list(current_warnings())))]
+    )
     if prices := ({} if reused is None else await reused.prices()) | request.prices:
         yield Delta(parts=[prices_part(prices)])
     missing = sealer.size

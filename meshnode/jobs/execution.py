@@ -26,6 +26,7 @@ from msgspec.structs import replace
 from consensus.machines.runs import sweep_of
 from meshnode.cluster.security.keyring import KeyRing
 from meshnode.core.config.secrets import ConfiguredSecrets
+from meshnode.core.run_warnings import OUTCOME_WARNINGS, RunWarnings, active_warnings
 from meshnode.core.text.counts import counted
 from meshnode.core.text.redaction import secrets_of
 from meshnode.detached.children import CHECKPOINT_VARIABLE
@@ -120,6 +121,7 @@ class Execution:
         self._run_id = run_id
         self._writer = writer
         self._live = live
+        self._warnings = RunWarnings(parent=active_warnings.get())
         self._job = JobReader.in_store(writer.store, run_id)
         self._workspace = Workspace(site.folder / run_id)
         self._gateway: AttemptGateway | None = None
@@ -137,6 +139,10 @@ class Execution:
 
         Raises AppError if it or its installation fails, and otherwise whatever interrupted the attempt.
         """
+        with self._warnings.until_closed():
+            await self._run(is_stopped_by_user)
+
+    async def _run(self, is_stopped_by_user: Callable[[], bool]) -> None:
         await self._begin()
         work, flushing = asyncio.create_task(self._work()), asyncio.create_task(self._flush_until_over())
         outcome: State = "stopped"
@@ -173,6 +179,8 @@ class Execution:
             attempts=before.attempts + 1, host=self._site.name, seconds=before.seconds, log_bytes=before.log_bytes
         )
         self._state.receipt = before.receipt
+        run = await self._writer.store.call(lambda store: store.load_run(self._run_id))
+        self._warnings.restore(run.summary, is_shown=True)
         stored = await self._writer.store.call(lambda store: store.load_checkpoint(self._run_id))
         self._evaluations = EvaluationFile(stored, self._spec.score or "")
         self._verdict = JobVerdict(before)
@@ -266,16 +274,14 @@ class Execution:
             score = await asyncio.to_thread(read_score, option, self._workspace.project, self._spec.workdir, project)
             await asyncio.to_thread(self._evaluations.set_score, score)
         except InvalidInput as error:
-            self._warn(problem := f"no score: {error}; check --score")
-            self._state.warning = "; ".join(filter(None, (self._state.warning, problem)))
+            self._warn(f"no score: {error}; check --score", is_outcome=True)
 
     async def _warn_of_unseen_requests(self) -> None:
         mesh = self._site.mesh
         has_budget = mesh.state.machine.ledger.rules(account_of_run(sweep_of(self._run_id) or self._run_id)) is not None
         has_children = self.shared is not None and bool(self.shared.submissions)
         if has_budget and not has_children and await spent_on(mesh, self._run_id) is None:
-            self._state.warning = "; ".join(filter(None, (self._state.warning, _UNSEEN)))
-            self._warn(_UNSEEN)
+            self._warn(_UNSEEN, is_outcome=True)
 
     async def _prepare(self, project: Project, content: AsyncIterator[bytes], stack: AsyncExitStack) -> Environment:
         cache, script = self._site.cache, self._spec.script
@@ -298,9 +304,9 @@ class Execution:
         environment = await stack.enter_async_context(building)
         if earlier is None or self._state.attempts == 1 or earlier.requirements != environment.versions.requirements:
             await self._store(Delta(parts=[json_part(parts.VERSIONS, environment.versions)]))
-        self._state.warning = environment.shortfall
-        for warning in filter(None, (*environment.warnings, environment.shortfall)):
+        for warning in environment.warnings:
             self._warn(warning)
+        self._warn(environment.shortfall, is_outcome=True)
         if withheld := [name for name in project.withheld if name not in (*self._spec.secrets, *self._spec.env)]:
             self._log.add_note(f"withheld from .env: {', '.join(withheld)}")
         return environment
@@ -387,8 +393,11 @@ class Execution:
         scanner = Scanner(root, project, kept.may_include)
         return AttemptResults(stored, scanner, report, self._warn, restored)
 
-    def _warn(self, text: str) -> None:
-        self._log.add_note(f"warning: {text}")
+    def _warn(self, text: str, *, is_outcome: bool = False) -> None:
+        """Add a warning to the job, and mark its place in the log."""
+        if text:
+            self._log.add_note(f"warning: {text}")
+            self._warnings.add(self._log.redaction.text(text), is_outcome=is_outcome)
 
     async def _finish_results(self, results: AttemptResults, storing: asyncio.Task[None]) -> None:
         self._activity = "storing its results"
@@ -412,6 +421,8 @@ class Execution:
                 await self._store_evaluations()
                 collected_at = time.monotonic()
             self._update_progress()
+            if list(self._warnings) != self._state.warnings:
+                await self._store(await self._run_record("running"))
             pages = self._log.take_parts()
             if pages or time.monotonic() - stored_at > HEARTBEAT_S:
                 await self._store(Delta(parts=pages))
@@ -429,7 +440,7 @@ class Execution:
         state.seconds, self._counted_at = state.seconds + now - self._counted_at, now
         if gateway is not None:
             if gateway.report.has_diverged and not state.replay.has_diverged:
-                self._log.add_note(_DIVERGED)
+                self._warn(_DIVERGED)
             state.replay = replace(gateway.report)
             self._live.done = state.replay.recorded + state.replay.requested
         self._live.score = self._evaluations.summary.get("score")
@@ -449,6 +460,9 @@ class Execution:
             if outcome == "failed":  # its last evaluation may be only a baseline
                 self._evaluations.drop_score()
             self._update_progress()
+            self._state.warning = "; ".join(self._warnings.to_summary().get(OUTCOME_WARNINGS, ()))
+            if self._state.totals.succeeded or outcome != "failed":  # otherwise its error says so
+                self._warnings.add(caveats(self._state.totals), is_outcome=True)
             if self._state.replay.recorded:
                 self._log.add_note(describe_replay(self._state.replay))
             while pages := self._log.take_parts(is_final=True):
@@ -466,7 +480,8 @@ class Execution:
         summary = {"exit_code": self._state.exit_code, "seconds": seconds, "responses": self._live.done}
         shown = {"receipt": msgspec.to_builtins(self._state.receipt)} if self._state.receipt.responses else {}
         summary = (run_by_us() if outcome == "running" else summary | shown) | self._evaluations.summary
-        return Delta(replace(run, state=outcome, summary=summary))
+        self._state.warnings = list(self._warnings)
+        return Delta(replace(run, state=outcome, summary=summary | self._warnings.to_summary()))
 
     async def _store(self, delta: Delta | None = None) -> None:
         """Write a delta together with the current state."""
@@ -478,10 +493,7 @@ _UNSEEN = (
     "no model response was recorded, so the budget did not apply to any; if the command called a model, it bypassed "
     "the gateway: programs in other languages must use OPENAI_BASE_URL or ANTHROPIC_BASE_URL"
 )
-_DIVERGED = (
-    "warning: the script sends other requests than before, so it pays for them again; "
-    "`meshnode runs wait` and the job's page show the first one that differs"
-)
+_DIVERGED = "the script sends other requests than before, so it pays for them again; its result shows the first one"
 
 
 def describe_replay(report: ReplayReport) -> str:

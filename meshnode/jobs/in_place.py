@@ -41,7 +41,7 @@ SLOW_STOP_S = 2.0  # an interactive shell, for one, ignores SIGTERM
 MAX_TITLE_WORDS = 5
 _PLAIN_WORD = re.compile(r"-m|[\w./][\w./+-]{0,79}")
 _OWN_URL = "(for a URL in its settings, see docs/exec.md#a-url-in-the-settings)"
-_TRY_PROXY = f"a program that is not Python needs an exported base URL {_OWN_URL}, or --proxy as in:\n{{}}"
+_TRY_PROXY = f"a program that is not Python needs an exported base URL {_OWN_URL}, or --proxy"
 _IGNORES_PROXY = (
     "if a program ignores HTTPS_PROXY, upgrade it (Node 20), run it with sh -c 'http_proxy=$HTTPS_PROXY …' (Ruby), or "
     f"leave out --proxy and export its base URL, as in OPENAI_BASE_URL=https://api.openai.com/v1 {_OWN_URL}"
@@ -78,7 +78,8 @@ class InPlaceExecution(Execution):
         super().__init__(site, run_id, writer, LiveProgress())
         self._command, self._notify, self._proxy = invocation.command, invocation.notify, invocation.proxy
         self._should_warn = invocation.has_budget  # of unseen requests, which it does only once
-        self._remedy = _IGNORES_PROXY if self._proxy else _TRY_PROXY.format(invocation.line_with_proxy)
+        self._remedy = _IGNORES_PROXY if self._proxy else _TRY_PROXY
+        self._line_with_proxy = invocation.line_with_proxy
 
     async def _work(self) -> None:
         dotenv_names = await asyncio.to_thread(_dotenv_names, self._command.words)
@@ -102,7 +103,7 @@ class InPlaceExecution(Execution):
             unseen = UnseenConnections(ports, attempt.direct)
             stack.callback(asyncio.create_task(self._watch(gateway, unseen)).cancel)
             stack.callback(asyncio.create_task(self._explain_slow_stop(gateway)).cancel)
-            stack.callback(lambda: setattr(self._state, "warning", unseen.describe()))
+            stack.callback(lambda: self._warn(unseen.describe(), is_outcome=True))
             # Load the price list while the command starts, or else its first requests would wait for that.
             stack.callback(asyncio.create_task(asyncio.to_thread(find_listed, "gpt-4o")).cancel)
             run = partial(self._command.run, variables, gateway.withdraw_waiting)
@@ -141,7 +142,9 @@ class InPlaceExecution(Execution):
     def _warn_once(self, warning: str) -> None:
         if self._should_warn:
             self._should_warn = False
-            self._notify(f"warning: {warning}")
+            self._warn(warning)
+            if self._proxy is None:
+                self._notify(f"use --proxy as in:\n{self._line_with_proxy}")
 
     def _variables(self, gateway: AttemptGateway) -> dict[str, str]:
         own, seed = self._command.variables, str(self._spec.seed)

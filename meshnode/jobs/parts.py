@@ -60,7 +60,7 @@ class JobState(msgspec.Struct, kw_only=True):
     """The state of a job's latest attempt.
 
     is_running: its command has started, and its end was not recorded. exit_code: None unless the command has ended by
-    itself or at a limit. reason: why the attempt failed. warning: what its user must know although it succeeded.
+    itself or at a limit. reason: why the attempt failed. warning, warnings: see `JobResult`.
     seconds: the running time of all attempts.
     """
 
@@ -70,6 +70,7 @@ class JobState(msgspec.Struct, kw_only=True):
     exit_code: int | None = None
     reason: str = ""
     warning: str = ""
+    warnings: list[str] = []
     seconds: float = 0.0
     log_bytes: int = 0
     replay: ReplayReport = msgspec.field(default_factory=ReplayReport)

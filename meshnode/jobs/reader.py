@@ -45,7 +45,8 @@ class JobResult(msgspec.Struct, frozen=True, kw_only=True):
 
     files: of all attempts. unstored: the files that are not among them, and where they are.
     exit_code: None if the command did not run to its end. reason: why it failed. seconds: of all attempts.
-    warning: a reason to doubt its budget or result, if there is one. totals, receipt: of all attempts.
+    warnings: all of the job's warnings. warning: those about its packages, score or unseen requests, in one string.
+    totals, receipt: of all attempts.
     needs_option: it has paused until it gets the option that its reason names.
     """
 
@@ -62,6 +63,7 @@ class JobResult(msgspec.Struct, frozen=True, kw_only=True):
     totals: JobTotals = msgspec.field(default_factory=JobTotals)
     receipt: Receipt = msgspec.field(default_factory=Receipt)
     needs_option: bool = False
+    warnings: list[str] = []
 
 
 class LogText(msgspec.Struct, frozen=True):
@@ -124,6 +126,7 @@ class JobReader:
             exit_code=state.exit_code,
             reason=state.reason,
             warning=state.warning,
+            warnings=state.warnings or list(filter(None, [state.warning])),  # an earlier release has only the latter
             host=state.host,
             attempts=state.attempts,
             seconds=state.seconds,

@@ -40,6 +40,7 @@ from meshnode.shipping.saved_results import result_filter
 from meshnode.shipping.secret_files import TEMPLATES, SecretDetector
 
 MAX_ARGUMENT_BYTES = 128 << 10  # the command and all variables together
+DROPPED_BUDGET = "the {what} has no budget: --reuse does not keep {dropped}; set one with --budget-usd"
 MAX_NAMED = 8  # variables or files in a warning
 ECONOMY_FOR_S = 8 * 3600.0
 _SCRIPTS = (".py", ".ipynb")

@@ -209,6 +209,11 @@ class StoredRun:
         return found.describe()
 
     @property
+    def warnings(self) -> list[str]:
+        """The run's warnings so far."""
+        return conditions.warnings_of(self.run.summary or {})
+
+    @property
     def mixed(self) -> list[str]:
         """The conditions that changed during the run."""
         return list((self.run.summary or {}).get("mixed") or conditions.mixed(self.conditions))

@@ -10,12 +10,14 @@ from typing import Any, TypeAlias
 import msgspec
 from msgspec.structs import replace
 
+from meshnode.core.run_warnings import collect_warnings, listen_for_warnings, log_once
 from meshnode.core.serialization import unpack
 from meshnode.core.spill_buffer import SpillBuffer
 from meshnode.errors import BudgetUsedUp, InvalidInput
 from meshnode.evaluation.dataset import packed_pair
 from meshnode.evaluation.metrics.results import Metrics, measure, resolve
 from meshnode.evaluation.request import KIND, METRICS, PreparedRun, metric_settings
+from meshnode.evaluation.result_warnings import with_warnings
 from meshnode.evaluation.results import EvaluationResult, Row, Spent
 from meshnode.evaluation.row_aggregator import RowAggregator
 from meshnode.evaluation.run_writer import OpenRun
@@ -66,11 +68,14 @@ def rescore(
     dropped = (METRICS, NAME, AUTOSAVED, "detached")
     settings = {key: value for key, value in source.settings.items() if key not in dropped}
     settings |= {**metric_settings(metrics), "rescored_from": source.run_id}
-    with OpenRun(store, PreparedRun(KIND, source.program, settings, {NAME: name or None}, state)) as run:
+    prepared = PreparedRun(KIND, source.program, settings, {NAME: name or None}, state)
+    with collect_warnings(log_once) as warnings, OpenRun(store, prepared) as run:
+        warnings.restore(source.summary, is_shown=True)  # they apply to its predictions
         writer, spent, used_up = _Writer(run), None, None
         try:
             try:
-                spent = score(writer.inputs(rows), writer.take)
+                with listen_for_warnings(warnings.add):  # the scorer's own result lacks the failed rows
+                    spent = score(writer.inputs(rows), writer.take)
             except BudgetUsedUp as error:
                 if not writer.done:
                     raise
@@ -79,7 +84,7 @@ def rescore(
         except BaseException:
             run.discard()
             raise
-        result = replace(result, spent=spent, name=name, model=settings.get("model"))
+        result = with_warnings(replace(result, spent=spent, name=name, model=settings.get("model")))
         run.end_with(result)
     if used_up is not None:
         raise BudgetUsedUp(f"{used_up}; the first {writer.done:,} rows are stored as run {run.run_id}") from None

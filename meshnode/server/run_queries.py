@@ -124,6 +124,7 @@ def describe(params: Mapping[str, str], meshes: Meshes = None) -> dict[str, Any]
         return {
             **_run_summary(run.run),
             "settings": run.settings,
+            "warnings": run.warnings,
             "go_on": resume_hint(run.run),
             "summary": {name: value for name, value in data.items() if name not in ("state", PROGRESS)},
             "conditions": {} if is_running else {name: text[:WHOLE] for name, text in labeled(run.conditions).items()},

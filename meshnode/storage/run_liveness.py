@@ -8,10 +8,12 @@ from __future__ import annotations
 
 import threading
 import time
+from collections.abc import Mapping
 from typing import Any
 
 import msgspec
 
+from meshnode.core.run_warnings import RunWarnings
 from meshnode.core.text.counts import counted
 from meshnode.errors import InvalidInput, StorageError
 from meshnode.storage.run_owner import run_by, run_by_us
@@ -61,21 +63,25 @@ def resume_hint(run: Run) -> str | None:
     return f"run the same command again, with --resume {run.run_id}"
 
 
-def claim_run(runs: RunWriter, run_id: str, progress: Any = None) -> None:
-    """Mark a run as owned by this process, refresh its heartbeat, and store its progress if given."""
+def claim_run(runs: RunWriter, run_id: str, details: Mapping[str, Any] | None = None) -> None:
+    """Mark a run as owned by this process, and refresh its heartbeat. details: the rest of its summary."""
     if not getattr(runs, "is_fenced", False) and is_managed_by_mesh(runs.load_run(run_id)):
         raise InvalidInput(f"run {run_id} is detached; use `meshnode runs resume {run_id}`, which has --retry-failed")
-    runs.end_run(run_id, "running", run_by_us() | ({} if progress is None else {PROGRESS: progress}))
+    runs.end_run(run_id, "running", run_by_us() | dict(details or {}))
 
 
 class RunHeartbeat:
-    """Refreshes a run's heartbeat every minute, and sooner with new progress, until `end` is called."""
+    """Refreshes a run's heartbeat every minute, and sooner with new progress or warnings, until `end` is called."""
 
-    def __init__(self, runs: RunWriter, run_id: str) -> None:
+    def __init__(self, runs: RunWriter, run_id: str, warnings: RunWarnings | None = None) -> None:
         self._runs = runs
+        self._warnings = warnings or RunWarnings()
+        self._stored_warnings: dict[str, list[str]] = {}
+        self._writing = threading.Lock()
         self._run_id = run_id
         self._ended = threading.Event()
         self._is_due = threading.Event()
+        self._warnings.on_change = self._is_due.set
         self._progress: msgspec.Struct | None = None
         self._thread = threading.Thread(target=self._beat, name="run heartbeat", daemon=True)
         self._thread.start()
@@ -84,6 +90,11 @@ class RunHeartbeat:
         """Store a progress report for the dashboard soon, unless a later one replaces it. Does not block."""
         self._progress = progress
         self._is_due.set()
+
+    def store_warnings(self) -> None:
+        """Store any new warnings now. Blocks."""
+        if self._warnings.to_summary() != self._stored_warnings:
+            self._refresh()
 
     def end(self) -> None:
         """Stop the heartbeat and wait for its thread."""
@@ -94,18 +105,26 @@ class RunHeartbeat:
     def _beat(self) -> None:
         while not self._ended.wait(PROGRESS_EVERY_S if self._is_due.wait(EVERY_S) else 0):
             self._is_due.clear()
-            if self._ended.is_set():
+            if self._ended.is_set() or not self._refresh():
                 return
+
+    def _refresh(self) -> bool:
+        """Store the summary, and return whether the run still belongs to this process."""
+        with self._writing:
+            warnings = self._warnings.to_summary()
+            progress = {} if self._progress is None else {PROGRESS: msgspec.to_builtins(self._progress)}
             try:
                 run = self._runs.load_run(self._run_id)
                 owner = run_by(run.summary)
                 if run.state != "running" or owner is None or not owner.is_current_process:
-                    return  # another process resumed it while this machine slept
-                claim_run(self._runs, self._run_id, msgspec.to_builtins(self._progress))
+                    return False  # another process resumed it while this machine slept
+                claim_run(self._runs, self._run_id, progress | warnings)
             except StorageError:
-                continue  # the row writer reports storage errors
+                return True  # the row writer reports storage errors
             except InvalidInput:
-                return  # it was deleted
+                return False  # it was deleted
+            self._stored_warnings = warnings
+            return True
 
 
 def _format_duration(seconds: float) -> str:

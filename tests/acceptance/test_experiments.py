@@ -216,4 +216,4 @@ def test_a_resume_after_a_push_of_other_data_is_mixed(mesh, page):  # noqa: F811
     assert json.loads(done.stdout)["score"] == 50
     assert re.search(r"the result is mixed.*pushed files: \w{12}, then \w{12}", done.stderr)
     page.goto(f"http://{mesh.nodes[0].http}/runs/pushed")
-    expect(page.locator("#about-mixed")).to_contain_text("pushed files")
+    expect(page.locator("#about-warnings")).to_contain_text("pushed files")

@@ -13,6 +13,7 @@ from typing import Any, TypeVar
 import click
 
 from meshnode.cli.common.output import print_status
+from meshnode.cli.common.warning_output import input_warnings, print_warning, warn_of_input
 
 _Command = TypeVar("_Command", bound=Callable[..., Any])
 
@@ -92,17 +93,16 @@ class CheckedDataset:
 
     @contextmanager
     def in_use(self) -> Iterator[None]:
-        """Print the metric warning around a block.
+        """Print the metric warning around a block, whose runs store it.
 
         In a terminal it comes first, so that the user can cancel. Otherwise it comes after the block.
         """
-        warning = f"warning: {self.warning}" if self.warning else ""
-        is_terminal = sys.stderr.isatty()
-        if warning and is_terminal:
-            print_status(warning)
+        if self.warning:
+            input_warnings.append(self.warning)
+            if sys.stderr.isatty():
+                print_warning(self.warning)
         yield
-        if warning and not is_terminal:
-            print_status(warning)
+        print_warning(self.warning or "")
 
 
 def precheck_files(
@@ -142,7 +142,7 @@ def _show_warnings() -> None:
 
     def show(message: Warning | str, category: type[Warning], *where: Any, **options: Any) -> None:
         if issubclass(category, DataWarning):
-            print_status(f"warning: {message}")
+            warn_of_input(str(message))
         else:
             others(message, category, *where, **options)
 

@@ -6,18 +6,19 @@ import http.client
 import json
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
-from functools import cache
 from typing import Any, TypeAlias
 from urllib.parse import quote
 
-from meshnode.cli.common.output import print_status
+from meshnode.cli.common.warning_output import input_warnings, print_warning
 from meshnode.cli.connection.mesh_connection import MeshConnection
 from meshnode.core.host.node_client import RESPONSE_TIMEOUT_S, error_from_json, read_json, request
 from meshnode.core.host.node_registry import LocalNode
+from meshnode.core.run_warnings import HEADER, OMITTED, WARNINGS, sanitized
 
 #: A command's connection, a resolved node, a `--node` value, or None for the default.
 NodeTarget: TypeAlias = MeshConnection | LocalNode | str | None
 
+MAX_HEADER_BYTES = 7000  # proxies commonly allow 8 KiB
 CHUNK_BYTES = 1 << 20
 SILENCE_TIMEOUT_S = 60.0  # for streams; the node sends a line every two seconds
 UPLOAD_S = 3600.0  # the node responds only once it has all the data
@@ -85,7 +86,7 @@ def post_for_lines(node: NodeTarget, path: str, body: Any, *, timeout_s: float) 
 
     timeout_s: the read timeout.
     """
-    headers = {**_JSON, "Accept": "application/x-ndjson"}
+    headers = {**_JSON, "Accept": "application/x-ndjson", **_warnings_header()}
     with _send(node, "POST", path, timeout_s, json.dumps(body).encode(), headers) as response:
         yield from _lines(response)
 
@@ -99,7 +100,8 @@ def post_lines(
 
     Raises errors from `chunks` or from the node. Closing the iterator disconnects, which cancels the request.
     """
-    with _send(node, "POST", path, timeout_s or SILENCE_TIMEOUT_S, chunks, {"Prefer": prefer}) as response:
+    headers = {"Prefer": prefer, **_warnings_header()}
+    with _send(node, "POST", path, timeout_s or SILENCE_TIMEOUT_S, chunks, headers) as response:
         yield from _lines(response)
 
 
@@ -114,7 +116,7 @@ def _send(
 ) -> Iterator[http.client.HTTPResponse]:
     with request(_resolve_node(node, path), method, path, body, headers=headers, timeout_s=timeout_s) as response:
         if response.status == 200 and (reason := response.getheader("Meshnode-Stale")):
-            _warn_once(reason)
+            print_warning(reason)
         yield response
 
 
@@ -126,6 +128,8 @@ def _lines(response: http.client.HTTPResponse) -> Iterator[dict[str, Any]]:
         read_json(response)
     for line in response:
         value = json.loads(line)
+        for warning in value.get(WARNINGS, ()):
+            print_warning(warning)
         if "error" in value:
             raise error_from_json(value, response.status)
         yield value
@@ -141,6 +145,9 @@ def _resolve_node(target: NodeTarget, path: str) -> LocalNode:
     return connection.own_node() if path.partition("?")[0] in NODE_ROUTES else connection.any_node()
 
 
-@cache
-def _warn_once(reason: str) -> None:
-    print_status(f"warning: {reason}")
+def _warnings_header() -> dict[str, str]:
+    """Return the header that passes this command's warnings to the run that it starts."""
+    texts = [sanitized(text) for text in input_warnings]
+    while len(json.dumps(texts)) > MAX_HEADER_BYTES:
+        texts[-2:] = [OMITTED]
+    return {HEADER: json.dumps(texts)}

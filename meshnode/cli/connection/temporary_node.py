@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from meshnode.cli.common.output import print_status
+from meshnode.cli.common.warning_output import input_warnings, print_warning
 from meshnode.cli.node.options import load
 from meshnode.core.addresses import has_port
 from meshnode.core.config.models import settings_of
@@ -18,6 +19,7 @@ from meshnode.core.host.directory_lock import refuse_if_in_use
 from meshnode.core.host.join_settings import settings_for_seeds
 from meshnode.core.host.node_registry import LocalNode
 from meshnode.core.logs import LogFormat, configure_logs
+from meshnode.core.run_warnings import listen_for_warnings
 from meshnode.core.runtime.event_loop import run
 from meshnode.errors import ConfigError, DirectoryInUse
 from meshnode.node import Node
@@ -76,7 +78,8 @@ def run_on_temporary_node(config: Config, work: Callable[[Node], Awaitable[T]], 
 
     async def main() -> T:
         async with _started(config) as node:
-            return await work(node)
+            with listen_for_warnings(print_warning, input_warnings):
+                return await work(node)
 
     configure_logs(config.log_level, form=log_format)
     return run(main())

@@ -27,6 +27,7 @@ from meshnode.cli.common.output import (
     print_table,
     reserve_stdout,
 )
+from meshnode.cli.common.warning_output import print_warnings
 from meshnode.cli.connection.flags import APP_HELP, app_options, check_app_flags, mesh_options
 from meshnode.cli.connection.mesh_connection import MeshConnection
 from meshnode.cli.evaluate.variants import print_variants, variants_of
@@ -142,7 +143,6 @@ def evaluate(
     from meshnode.cli.common.output_files import check_outputs
     from meshnode.cli.evaluate.clients import program_client
     from meshnode.cli.evaluate.rows import EvalRowWriter
-    from meshnode.cli.runs.rows import print_warnings
 
     check_app_flags(node)
     variants = variants_of(models, states, name)
@@ -170,8 +170,6 @@ def evaluate(
     check_outputs({"--out": out, "--junit": junit}, [*found.paths, *states, *client.input_files()])
     if len(models) > 1:
         client.check_models(models)
-    if budget is not None and not models:
-        client.warn_of_budget_gaps(program)
     reserve_stdout()
     if detach:
         submissions = [given | variant for variant in variants.values()]
@@ -188,7 +186,7 @@ def evaluate(
             raced = racer.race(program, found.examples, variants, given, keep=keep)
         print_variants(raced, as_json=as_json)
         for label, result in raced:
-            print_warnings(result, f"{label}: ")
+            print_warnings(result, label)
         exit_by_score([max((one for _, one in raced if "dropped" not in one), key=itemgetter("score"))], fail_under)
         return
     labeled: list[tuple[str, dict[str, Any]]] = []
@@ -213,16 +211,9 @@ def evaluate(
                     finally_print.callback(print_variants, labeled, as_json=as_json)
     results = [result for _, result in labeled]
     for label, result in labeled:
-        print_warnings(result, f"{label}: " if len(variants) > 1 else "")
+        print_warnings(result, label if len(variants) > 1 else "")
     if repeat > 1 and len(variants) == 1:
         _print_repeats(results, as_json=as_json)
-    # the budget may have blocked all of them
-    has_run = any(result["examples"] > result.get("failed", 0) for result in results)
-    if budget is not None and has_run and not any("spent" in result for result in results):
-        print_status(
-            "--budget had no effect: no mesh model or dspy.LM sent a request; "
-            "cached answers are free, and other clients are not counted"
-        )
     for label in variants:
         exit_by_score([result for own, result in labeled if own == label], fail_under)
 

@@ -7,12 +7,13 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, Protocol
 
-from meshnode.cli.common.output import print_status
+from meshnode.cli.common.warning_output import print_warning, print_warnings
 from meshnode.cli.connection.http_client import UPLOAD_S, get, post, post_lines, program_path
 from meshnode.cli.connection.mesh_connection import MeshConnection
 from meshnode.cli.evaluate.progress import progress_bar
 from meshnode.cli.runs.resume_hint import with_resume_hint
 from meshnode.core.config.vendors import may_be_offered
+from meshnode.core.host.build import installed_build
 from meshnode.core.text.json_text import to_json
 from meshnode.errors import MeshError
 from meshnode.recovery import Reason
@@ -33,9 +34,6 @@ class ProgramClient(Protocol):
 
     def check_models(self, models: Sequence[str]) -> None:
         """Reject a misspelled model name up front, before money is spent on the other models."""
-
-    def warn_of_budget_gaps(self, program: str) -> None:
-        """Print which of a program's requests a budget cannot limit. The run reports any problem with the node."""
 
     def evaluate(
         self, program: str, examples: Examples, options: dict[str, Any], on_row: OnRow, *, keep: bool | None
@@ -68,13 +66,6 @@ class HttpProgramClient(ProgramClient):
             if names and not may_be_offered(model, names):
                 raise unknown_model(model, names)
 
-    def warn_of_budget_gaps(self, program: str) -> None:
-        """Print the node's warnings."""
-        with suppress(MeshError):
-            checked = post(self._node, f"{program_path(program)}/check-budget", timeout_s=BUDGET_CHECK_S)
-            for warning in checked["warnings"]:
-                print_status(f"warning: {warning}")
-
     def evaluate(
         self, program: str, examples: Examples, options: dict[str, Any], on_row: OnRow, *, keep: bool | None
     ) -> dict[str, Any]:
@@ -85,6 +76,7 @@ class HttpProgramClient(ProgramClient):
             if error.reason == Reason.NO_LOCAL_NODE:
                 raise MeshError(f"{error}, or evaluate in this process with --app MODULE:ATTR") from None
             raise
+        check_budget_at_other_build(self._node, program, options)
         if keep:
             options = {**options, "keep": True}
         prefer = "rows=streamed, keep=no" if keep is False else "rows=streamed"
@@ -112,14 +104,24 @@ class HttpProgramClient(ProgramClient):
         query = "" if timeout_s is None else f"?timeout_s={timeout_s}"
         response = post(self._node, path + query, body, timeout_s=CALL_WAIT_S + (timeout_s or 0.0))
         for warning in response.pop("warnings", ()):
-            print_status(f"warning: {warning}")
+            print_warning(warning)
         return response
 
     def submit(self, program: str, examples: Examples, options: dict[str, Any]) -> dict[str, Any]:
         """Send POST /detached-runs."""
+        check_budget_at_other_build(self._node, program, options.get("optimize") or options.get("select") or options)
         chunks = request_chunks({"program": program, **options}, examples)
         [status] = post_lines(self._node, "/detached-runs", chunks, timeout_s=UPLOAD_S)
         return status
+
+
+def check_budget_at_other_build(node: MeshConnection, program: str, options: Mapping[str, Any]) -> None:
+    """Request a run's budget warnings from a node that may have an earlier release, which would only log them."""
+    if options.get("budget_usd") is None or options.get("model") or options.get("predictions"):
+        return
+    with suppress(MeshError):  # the run reports any problem with the node
+        if node.any_node().build != installed_build():
+            print_warnings(post(node, f"{program_path(program)}/check-budget", timeout_s=BUDGET_CHECK_S))
 
 
 def request_chunks(options: dict[str, Any], examples: Examples) -> Iterator[bytes]:

@@ -14,6 +14,7 @@ import msgspec
 from meshnode.cli.apps.deploy import describe_shipment, local_secrets
 from meshnode.cli.common.file_options import config_files
 from meshnode.cli.common.output import print_status
+from meshnode.cli.common.warning_output import input_warnings, print_warning, warn_of_input
 from meshnode.cli.connection.mesh_connection import MeshConnection
 from meshnode.cli.connection.temporary_node import run_on_temporary_node
 from meshnode.cli.evaluate.execution import Examples, OnRow, ProgramClient
@@ -22,6 +23,7 @@ from meshnode.cli.runs.resume_hint import with_resume_hint
 from meshnode.core.config.node import Config
 from meshnode.core.host.node_registry import running
 from meshnode.core.logs import configure_logs
+from meshnode.core.run_warnings import listen_for_warnings
 from meshnode.core.text.json_text import to_json
 from meshnode.detached.placement import can_run_code
 from meshnode.detached.shipment import Shipment, scan_shipment
@@ -80,9 +82,6 @@ class InProcessProgramClient(ProgramClient):
         return config_files(self.config)
 
     def check_models(self, models: Sequence[str]) -> None:
-        """Do nothing: the check would take another node start."""
-
-    def warn_of_budget_gaps(self, program: str) -> None:
         """Do nothing: the check would take another node start."""
 
     def evaluate(
@@ -164,13 +163,15 @@ class InProcessProgramClient(ProgramClient):
                 declared = None if node.app is None else node.app.time_limits.get(program)
                 if declared is not None and options.get("task_timeout_s") is None:
                     options["task_timeout_s"] = declared.timeout_s
-                handle = await node.detached.ship(shipment, kind, program, examples, options)
+                submitting = node.detached.ship(shipment, kind, program, examples, options)
             else:
                 if load_error is not None:
                     raise load_error
                 if app is not None:
-                    print_status("warning: no host has --accept-apps, so the run uses the nodes' app, not your files")
-                handle = await node.detached.submit(kind, program, examples, options)
+                    warn_of_input("no host has --accept-apps, so the run uses the nodes' app, not your files")
+                submitting = node.detached.submit(kind, program, examples, options)
+            with listen_for_warnings(print_warning, input_warnings):  # which now include those about the files
+                handle = await submitting
             return msgspec.structs.asdict(await handle.progress())
 
         configure_logs(config.log_level)
@@ -195,7 +196,7 @@ def _scan(app: str) -> Shipment:
     shipment = scan_shipment(app, Path(), local_secrets(MeshConnection(), dry_run=True))
     print_status(describe_shipment(shipment.project.files, shipment.left_out))
     for path in shipment.project.withheld_files:
-        print_status(f"warning: {path} {withheld_reason(path)}")
+        warn_of_input(f"{path} {withheld_reason(path)}")
     if shipment.project.withheld:
         print_status(f"withheld from .env: {', '.join(shipment.project.withheld)}")
     return shipment

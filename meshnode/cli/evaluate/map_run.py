@@ -12,6 +12,7 @@ import click
 from meshnode.cli.common.dataset_options import precheck_files
 from meshnode.cli.common.file_options import FILE
 from meshnode.cli.common.output import print_json, print_pairs, print_status, reserve_stdout
+from meshnode.cli.common.warning_output import print_warnings
 from meshnode.cli.connection.flags import check_app_flags
 from meshnode.cli.connection.mesh_connection import MeshConnection
 from meshnode.cli.evaluate.command import EXIT_FAILED, evaluate, request_options
@@ -141,7 +142,7 @@ def _check_single_input() -> None:
 
 def report(result: dict[str, Any], first_error: str | None, *, as_json: bool, quiet: bool) -> None:
     """Print the summary and warnings of a finished run."""
-    from meshnode.cli.runs.rows import format_failed, format_spend, print_warnings
+    from meshnode.cli.runs.rows import format_failed, format_spend
     from meshnode.evaluation.results import STATISTICS
 
     if as_json:

@@ -19,12 +19,13 @@ import click
 from meshnode.cli.common.file_options import FILE
 from meshnode.cli.common.options import budget_option, json_option, pairs_of, price_option, seconds_of
 from meshnode.cli.common.output import print_status
+from meshnode.cli.common.warning_output import warn_of_input
 from meshnode.cli.connection.flags import mesh_options, no_mesh_option
 from meshnode.cli.connection.http_client import UPLOAD_S, get, post_lines
 from meshnode.cli.connection.mesh_connection import MeshConnection
 from meshnode.cli.jobs.output import follow_log, print_local_log, wait_for_job
 from meshnode.cli.jobs.reuse import with_checked_reuse
-from meshnode.cli.jobs.sweeps import print_sweep, wait_for_sweep
+from meshnode.cli.jobs.sweeps import print_member_warnings, print_sweep, wait_for_sweep
 from meshnode.cli.runs.detached import notify_option, print_run_status
 from meshnode.cli.runs.lookup import NotOneRun, resolve
 from meshnode.cli.setup.node_log import print_node_log
@@ -131,8 +132,8 @@ def submit(
         packed = with_checked_reuse(packed, node)
     _report_budget(packed, None if here else node)
     if _has_piped_input():
-        print_status(
-            "warning: the job does not get this standard input; pass lines with --input, or ship a file, "
+        warn_of_input(
+            "the job does not get this standard input; pass lines with --input, or ship a file, "
             "or run the command here with `meshnode exec`, which passes it on"
         )
     if here:
@@ -152,6 +153,7 @@ def submit(
         if out is None:
             print_sweep(status, as_json=as_json)
         else:
+            print_member_warnings(status)
             wait_for_sweep(status["run"], node, out, as_json=as_json)
         return
     if out is not None:
@@ -252,7 +254,7 @@ def _report(packed: Package, *, shows_log: bool) -> None:
     if request.project.key_names:
         print_status(f"set to the job's key for the mesh's models: {', '.join(request.project.key_names)}")
     for warning in packed.warnings:
-        print_status(f"warning: {warning}")
+        warn_of_input(warning)
     if (active := request.project.environment) is None:
         print_status("your environment lacks what the command needs, so the project or its host decides the packages")
     else:
@@ -261,7 +263,7 @@ def _report(packed: Package, *, shows_log: bool) -> None:
         )
     with suppress(AppError):  # the host reports it
         for warning in [] if shows_log else find_requirements(packed.folder, request.script, active=active).warnings:
-            print_status(f"warning: {warning}")
+            warn_of_input(warning)
     own = {flag for option in submit.params for flag in option.opts} & {
         "--budget-usd",
         "--price",
@@ -272,7 +274,7 @@ def _report(packed: Package, *, shows_log: bool) -> None:
         "--each",
     }
     if misplaced := sorted(own & {word.partition("=")[0] for word in packed.request.command}):
-        print_status(f"warning: {misplaced[0]} comes after the script, so the script receives it; options go before it")
+        warn_of_input(f"{misplaced[0]} comes after the script, so the script receives it; options go before it")
 
 
 def _has_piped_input() -> bool:
@@ -291,6 +293,8 @@ def _has_piped_input() -> bool:
 
 def _report_budget(packed: Package, node: MeshConnection | None) -> None:
     """State the job's budget, or that it has none. node: None for a job that runs here."""
+    from meshnode.jobs.request import DROPPED_BUDGET
+
     budget, reuse = packed.request.budget_usd, packed.request.reuse
     what = "sweep" if packed.request.each else "job"
     dropped = None if reuse is None else f"the budget of the earlier {what}, if it had one"
@@ -302,7 +306,7 @@ def _report_budget(packed: Package, node: MeshConnection | None) -> None:
     if budget is not None:
         print_status(f"the {what}'s budget is {budget:g} USD")
     elif dropped:
-        print_status(f"warning: the {what} has no budget: --reuse does not keep {dropped}; set one with --budget-usd")
+        warn_of_input(DROPPED_BUDGET.format(what=what, dropped=dropped))
     else:
         print_status(f"the {what} has no budget of its own; --budget-usd sets one")
 
@@ -314,7 +318,7 @@ def _warn_of_older_hosts(packed: Package, node: MeshConnection) -> None:
         members = get(node, "/members?releases") if has_settings(packed.request.project) else []
         hosts = (one for one in members if one.get("accepts_apps") and one["state"] != "left")
         if older := [one["name"] for one in hosts if one.get("protocol_level", 0) < SEALED_LEVEL]:
-            print_status(f"warning: {UNSEALED_WARNING}: {', '.join(older)}")
+            warn_of_input(f"{UNSEALED_WARNING}: {', '.join(older)}")
 
 
 def _upload(packed: Package, node: MeshConnection) -> dict[str, Any]:

@@ -15,9 +15,11 @@ import click
 
 from meshnode.cli.common.options import budget_option, price_option
 from meshnode.cli.common.output import print_status
+from meshnode.cli.common.warning_output import print_warning
 from meshnode.cli.connection.flags import mesh_options, no_mesh_option
 from meshnode.cli.connection.mesh_connection import MeshConnection
 from meshnode.cli.jobs.reuse import print_reuse
+from meshnode.core.run_warnings import listen_for_warnings, warn
 from meshnode.core.text.counts import counted
 from meshnode.core.text.money import dollars, explain_unconfirmed, plus_unconfirmed
 from meshnode.errors import AppError, BudgetUsedUp, JoinError, MeshError, NoLeader, Unreachable
@@ -27,6 +29,7 @@ if TYPE_CHECKING:
     from meshnode.jobs.reader import JobResult
     from meshnode.node import Node
 
+_LEAD = "meshnode: "
 _REPEATED_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGPIPE)  # the others may dump core
 _TYPED = "meshnode.exec.typed"
 
@@ -75,13 +78,14 @@ def exec_command(words: tuple[str, ...], proxy: bool, node: MeshConnection, **op
             from meshnode.jobs.proxy.server import VendorProxy
 
     command, budget_usd = LocalCommand(words), options["budget_usd"]
-    vendor_proxy = VendorProxy(options["direct"], _say) if proxy else None
-    on_reuse, line_with_proxy = partial(print_reuse, say=_say), _command_line(proxy=True)
+    vendor_proxy = VendorProxy(options["direct"], warn) if proxy else None
+    on_reuse, line_with_proxy = partial(print_reuse, lead=_LEAD), _command_line(proxy=True)
 
     async def execute(temporary: Node) -> tuple[JobResult, Spent | None, MeshError | None, float]:
-        job, error = await temporary.jobs.run_in_place(
-            command, options, _say, on_reuse=on_reuse, proxy=vendor_proxy, line_with_proxy=line_with_proxy
-        )
+        with listen_for_warnings(partial(print_warning, lead=_LEAD)):
+            job, error = await temporary.jobs.run_in_place(
+                command, options, _say, on_reuse=on_reuse, proxy=vendor_proxy, line_with_proxy=line_with_proxy
+            )
         if error is not None and not command.has_started:
             raise error
         is_own_budget = isinstance(error, BudgetUsedUp) and error.run_id == job.run_id
@@ -124,19 +128,16 @@ def _quick_imports() -> Iterator[None]:
 
 
 def _say(message: str) -> None:
-    for line in f"meshnode: {message}".split("\n"):
+    for line in f"{_LEAD}{message}".split("\n"):
         print_status(line)
 
 
 def _report(result: JobResult, spent: Spent | None, budget_usd: float | None) -> None:
-    replay, totals = result.replay, result.totals
-    for line in filter(None, (result.warning, *replay.difference.split("\n")[:1])):
-        _say(f"warning: {line}")
+    replay = result.replay
+    for warning in (*result.warnings, replay.difference.partition("\n")[0]):
+        print_warning(warning, _LEAD)
     for line in replay.difference.split("\n")[1:]:
         _say(line)
-    if totals.failed and totals.succeeded:
-        sent = totals.failed + totals.succeeded
-        _say(f"warning: {totals.failed:,} of {sent:,} model requests failed; the first: {totals.first_error}")
     replayed = f", {replay.replayed:,} of {replay.recorded:,} replayed" if replay.recorded else ""
     masked = f" ({replay.masked:,} with another time or id)" if replay.masked else ""
     cost = dollars(spent.usd) + plus_unconfirmed(spent.unconfirmed_usd) if spent else dollars(0.0)

@@ -16,11 +16,13 @@ import msgspec
 
 from channels.text import readable
 from meshnode.cli.common.output import print_status, result_stream
+from meshnode.cli.common.warning_output import input_warnings, warn_of_input
 from meshnode.cli.connection.mesh_connection import MeshConnection
 from meshnode.cli.connection.temporary_node import run_on_temporary_node
 from meshnode.cli.jobs.output import finish_job, write_output
 from meshnode.cli.jobs.reuse import print_reuse
 from meshnode.core.config.vendors import VENDORS
+from meshnode.core.run_warnings import listen_for_warnings
 from meshnode.errors import MeshError
 from meshnode.evaluation.spending import spent_on
 from meshnode.jobs.api import download
@@ -52,8 +54,9 @@ def run_here(packed: Package, node: MeshConnection, out: Path | None, *, as_json
                 request.reuse, readable(os.getcwd()), request.env | request.secrets
             )
             print_reuse(reuse)
+            warn_of_input(reuse.warning)
             request = msgspec.structs.replace(request, reuse=reuse.run)
-        with _stop_on_ctrl_c(stop):
+        with _stop_on_ctrl_c(stop), listen_for_warnings(None, input_warnings):  # the log shows the new ones
             job, error = await temporary.jobs.run_here(
                 replace(packed, request=request), lambda text: write_output(text, stream), stop
             )

@@ -16,6 +16,7 @@ from urllib.parse import quote
 import click
 
 from meshnode.cli.common.output import print_json, print_pairs, print_status, print_table, result_stream
+from meshnode.cli.common.warning_output import mark_as_shown, print_warning, print_warnings
 from meshnode.cli.connection.http_client import get, get_chunks, get_lines
 from meshnode.cli.connection.mesh_connection import MeshConnection
 from meshnode.cli.connection.reconnection import pause_before_retry
@@ -36,10 +37,13 @@ STATUS_S = 1.0
 _ACTIVE = ("queued", "running")
 #: Line control, colors and the cursor movements of progress bars. A terminal gets no other control sequence.
 _HARMLESS = re.compile(r"([\n\r\t]|\x1b\[[\d;]*[mAK])")
+_LOGGED_WARNING = re.compile(r"^\[meshnode: warning: (.*)\]$", re.MULTILINE)
 
 
 def write_output(text: str, stream: TextIO) -> None:
-    """Write a piece of a job's output."""
+    """Write a piece of a job's output. The warnings in it count as shown."""
+    for warning in _LOGGED_WARNING.findall(text):
+        mark_as_shown(warning)
     if stream.isatty():
         text = "".join(piece if at % 2 else visible(piece) for at, piece in enumerate(_HARMLESS.split(text)))
     stream.write(text)
@@ -128,6 +132,7 @@ def wait_for_job(
 ) -> None:
     """Wait until a job is inactive, save its files, print its result, and exit with its command's code."""
     run = status["run"]
+    print_warnings(status)
     try:
         if shows_log:
             follow_log(run, node, follow=True, stream=sys.stderr if as_json else None)
@@ -180,11 +185,13 @@ def _wait_until_inactive(run: str, node: MeshConnection) -> Any:
     """Report why a job waits, and return its status once it has ended or paused."""
     reasons = _WaitReasons(node)
     while (status := get_with_retries(node, f"/detached-runs/{run}"))["status"] in _ACTIVE or status["is_stopping"]:
+        print_warnings(status)
         reasons.show(status)
         began_at = time.monotonic()
         with suppress(MeshError, json.JSONDecodeError):  # the next request for the status retries, or reports it
             for line in get_lines(node, f"/detached-runs/{run}/result"):
                 if "status" in line and (line["status"]["status"] in _ACTIVE or line["status"]["is_stopping"]):
+                    print_warnings(line["status"])
                     reasons.show(line["status"])
         time.sleep(max(0.0, began_at + 2 * POLL_S - time.monotonic()))
     return status
@@ -211,16 +218,15 @@ def finish_job(
     else:
         _print_result(result, saved)
     for unstored in result.get("unstored", ()):
-        print_status(f"warning: {UnstoredFiles(**unstored).describe()}")
-    if result.get("warning"):
-        print_status(f"warning: {result['warning']}")
-    if failed := result.get("totals", {}).get("failed") or result["replay"].get("failed"):
+        print_warning(UnstoredFiles(**unstored).describe())
+    print_warnings(result)
+    failed = result.get("totals", {}).get("failed") or result["replay"].get("failed")
+    if failed and not result.get("warnings"):  # an earlier release does not list this
         print_status(
             f"warning: {failed:,} of the job's model requests failed; `meshnode logs {result['run']}` may say why"
         )
     if (difference := result["replay"].get("difference")) and not as_json:
-        for line in f"warning: {difference}".split("\n"):
-            print_status(line)
+        print_warning(difference)
     if not as_json and (hint := economy_hint(result.get("receipt", {}))):
         print_status(hint)
     if result["status"] != "done":

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable
 from dataclasses import replace
 from typing import TYPE_CHECKING
 from urllib.parse import quote
 
 from channels.text import readable
 from meshnode.cli.common.output import print_status
+from meshnode.cli.common.warning_output import print_warning
 from meshnode.cli.connection.http_client import get, post
 from meshnode.cli.connection.mesh_connection import MeshConnection
 from meshnode.errors import MeshError
@@ -19,11 +19,10 @@ if TYPE_CHECKING:
     from meshnode.jobs.reuse import Reuse
 
 
-def print_reuse(reuse: Reuse, say: Callable[[str], None] = print_status) -> None:
-    """Name the reused run, and warn if it cannot be replayed."""
-    say(f"reusing run {reuse.run} ({reuse.command})")
-    if reuse.warning:
-        say(f"warning: {reuse.warning}")
+def print_reuse(reuse: Reuse, lead: str = "") -> None:
+    """Name the reused run, and warn if it cannot be replayed. lead: as for `print_warning`."""
+    print_status(f"{lead}reusing run {reuse.run} ({reuse.command})")
+    print_warning(reuse.warning, lead)
 
 
 def with_checked_reuse(packed: Package, node: MeshConnection) -> Package:

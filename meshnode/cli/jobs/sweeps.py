@@ -8,10 +8,12 @@ from typing import Any
 import click
 
 from meshnode.cli.common.output import brief, print_json, print_pairs, print_status, print_table
+from meshnode.cli.common.warning_output import mark_as_shown, print_warnings
 from meshnode.cli.connection.http_client import UPLOAD_S, get
 from meshnode.cli.connection.mesh_connection import MeshConnection
 from meshnode.cli.jobs.output import get_with_retries, resume_advice, save_results
 from meshnode.cli.runs.detached import format_run_spend
+from meshnode.core.run_warnings import MAX_WARNINGS
 from meshnode.core.text.money import dollars, explain_unconfirmed
 from meshnode.errors import MeshError
 
@@ -25,6 +27,7 @@ def get_sweep(sweep: str, node: MeshConnection) -> Any:
 
 def print_sweep(table: dict[str, Any], *, as_json: bool) -> None:
     """Print a sweep's table, and why members have failed, paused or are in doubt."""
+    print_member_warnings(table)
     if as_json:
         print_json(table)
         return
@@ -49,10 +52,29 @@ def print_sweep(table: dict[str, Any], *, as_json: bool) -> None:
         print_status("a job that does not end with its own evaluation has no score; --score FILE:FIELD supplies one")
     runs: dict[str, list[str]] = {}
     for one in table["members"]:
+        if one["status"] == "done" and one.get("warnings"):
+            continue  # its reason repeats them
         if one["reason"] and (one["seconds"] or one["status"] not in ("queued", "running")):
             runs.setdefault(one["reason"], []).append(one["run"])
-    for reason, (first, *others) in list(runs.items())[:MAX_REASONS]:
-        print_status(f"{first}{f' and {len(others)} more' if others else ''}: {reason}")
+    for reason, affected in list(runs.items())[:MAX_REASONS]:
+        print_status(f"{_name_runs(affected)}: {reason}")
+
+
+def print_member_warnings(table: dict[str, Any]) -> None:
+    """Print each warning of a sweep's members once, with the members that have it."""
+    runs: dict[str, list[str]] = {}
+    for one in table["members"]:
+        for warning in one.get("warnings", ()):
+            runs.setdefault(warning, []).append(one["run"])
+    new = [warning for warning in runs if mark_as_shown(warning)]
+    for warning in new[:MAX_WARNINGS]:
+        print_status(f"warning: {_name_runs(runs[warning])}: {warning}")
+    if len(new) > MAX_WARNINGS:
+        print_status(f"--json lists {len(new) - MAX_WARNINGS} more warnings")
+
+
+def _name_runs(runs: list[str]) -> str:
+    return runs[0] if len(runs) == 1 else f"{runs[0]} and {len(runs) - 1} more"
 
 
 def format_figure(score: float) -> str:
@@ -95,7 +117,7 @@ def _save(table: dict[str, Any], node: MeshConnection, out: Path) -> bool:
         try:
             save_results(result := get(node, f"/jobs/{run}"), node, out / folder)
             for unstored in result["unstored"]:
-                print_status(f"warning: {run}: {UnstoredFiles(**unstored).describe()}")
+                print_warnings({"warning": UnstoredFiles(**unstored).describe()}, run)
         except MeshError as error:
             print_status(f"error: cannot save the files of {run}: {error}")
             is_complete = False

@@ -186,8 +186,6 @@ def optimize(
         return
     if detach:
         client = program_client(node, detach=True)
-        if settings.get("budget_usd") is not None:
-            client.warn_of_budget_gaps(program)
         settings["train"] = list(training.examples) if training else None
         given = {"metric": metric, "name": name, "optimize": settings}
         reserve_stdout()

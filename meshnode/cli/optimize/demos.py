@@ -13,6 +13,7 @@ from meshnode.cli.common.file_options import FILE
 from meshnode.cli.common.integer_or_word import IntegerOrWord
 from meshnode.cli.common.options import budget_option, json_option
 from meshnode.cli.common.output import print_json, print_line, print_status, reserve_stdout
+from meshnode.cli.common.warning_output import print_warning, warn_of_input
 from meshnode.cli.connection.flags import app_option, check_app_flags, mesh_options
 from meshnode.cli.connection.http_client import get, post, post_for_lines
 from meshnode.cli.connection.mesh_connection import MeshConnection
@@ -90,14 +91,13 @@ def select(
     """
     from meshnode.cli.common.output_files import check_outputs
     from meshnode.cli.evaluate.clients import program_client
-    from meshnode.core.logs import is_new_warning
     from meshnode.evaluation.table_export import plain
     from meshnode.optimization.demos.label_coverage import uncovered_labels
     from meshnode.optimization.demos.request import sampled, selection_request
 
     metric, *others = metrics or ("exact",)
     if others:
-        print_status(f"warning: a selection uses only the first metric, {metric}")
+        warn_of_input(f"a selection uses only the first metric, {metric}")
     check_app_flags(node)
     check_detach(detach, {"--resume": settings["run"], "--out": out}, notify)
     if node.app is not None and settings["run"] is not None:
@@ -107,16 +107,14 @@ def select(
     given = precheck_files(data, columns, metric)
     check_outputs({"--out": out}, given.paths)
     if given.warning:
-        print_status(f"warning: {given.warning}")
+        warn_of_input(given.warning)
     examples = [plain(one) for one in given.examples]
     train = list(sampled(examples, options.get("seed", 0)))
     if len(train) < len(examples):
         print_status(
             f"the data is large, so the selection uses a random {len(train):,} of its {len(examples):,} examples"
         )
-    if notice := uncovered_labels(train, options["k"]):
-        print_status(f"warning: {notice}")
-        is_new_warning(notice)  # marks it as shown, so that a client in this process does not log it too
+    print_warning(uncovered_labels(train, options["k"]))  # the run finds this too, but a dry run needs it
     if estimate := _estimate(program, len(train), options, node):
         _print_estimate(estimate, options.get("tolerate"))
     if dry_run:
@@ -128,8 +126,6 @@ def select(
     submission = {"metric": metric, "select": options}
     if detach or node.app is not None:
         reserve_stdout()
-    if node.app is None and "budget_usd" in options:
-        program_client(node).warn_of_budget_gaps(program)
     if detach:
         client = program_client(node, detach=True)
         submit_detached(program, train, [submission], node=node, client=client, as_json=as_json, notify=notify)
@@ -139,14 +135,6 @@ def select(
     else:
         found = _select_attached({"program": program, "train": train, "metric": metric, **options}, node)
     report_selection(found, out, as_json=as_json)
-    scores = [*found["scores"], *(one["score"] for one in found.get("sizes", ()))]
-    if not any(scores) and given.warning is None:
-        print_status(
-            "warning: every run scored 0, so this result means nothing; give more examples. "
-            f"If that does not help, does {program!r} receive its state, which holds the "
-            "demos, through load_state(state) or an argument `state`? If so, check its output: "
-            f"meshnode eval {program} DATA --metric {metric}"
-        )
 
 
 @demos.command()
@@ -181,15 +169,18 @@ def verify(file: Path) -> None:
 
 
 def _select_attached(body: dict[str, Any], node: MeshConnection) -> dict[str, Any]:
+    from meshnode.cli.evaluate.execution import check_budget_at_other_build
     from meshnode.optimization.demos.round_spec import MAX_DEADLINE_S
 
+    check_budget_at_other_build(node, body["program"], body)
     run = None
     with with_resume_hint(lambda: run), round_view(body["program"]) as show:
         for line in post_for_lines(node, "/demos", body, timeout_s=body.get("deadline_s", MAX_DEADLINE_S) + 10):
             if "result" in line:
                 return dict(line["result"])
-            run = line.get("run")
-            show({"round": line["progress"]})
+            if "progress" in line:
+                run = line.get("run")
+                show({"round": line["progress"]})
     raise MeshError("the node stopped before the selection finished; with --detach, another would take it over")
 
 

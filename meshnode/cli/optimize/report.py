@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import Any
 
 from meshnode.cli.common.output import failure_pairs, print_json, print_pairs, print_status, print_table
+from meshnode.cli.common.warning_output import mark_as_shown, print_warning, print_warnings
 from meshnode.cli.optimize.costs import print_trade_offs, target_pairs
 from meshnode.cli.optimize.result_file import write_state
 from meshnode.core.text.counts import counted
@@ -16,14 +17,15 @@ NO_GAIN = "none; no candidate beat the base"
 
 def report(result: dict[str, Any], out: Path | None, *, as_json: bool) -> None:
     """Write the best state to `out`, or the base if that tested better, and print the result."""
-    from meshnode.cli.runs.rows import format_spend, print_program_warnings
-    from meshnode.evaluation.conditions import measurement_warnings
+    from meshnode.cli.runs.rows import format_spend
     from meshnode.optimization.demo_kinds import RETRIEVAL_NOTICE
     from meshnode.optimization.held_out import why_worse
     from meshnode.programs.nearest_demos import is_retrieval
 
     if why := why_worse(result):
-        print_status(f"warning: the result is worse than the base: {why}" + (f"; {out} has the base" if out else ""))
+        worse = f"the result is worse than the base: {why}"
+        print_warning(worse + (f"; {out} has the base" if out else ""))
+        mark_as_shown(worse)
     write_state(
         result.get("base_state", result["state"]) if why else result["state"], out, result.pop("saved_program", None)
     )
@@ -31,9 +33,7 @@ def report(result: dict[str, Any], out: Path | None, *, as_json: bool) -> None:
         hint = f"continue with --resume {result.get('run')} and a higher --budget-usd"
         trials = counted(len(result["trials"]), "trial")
         print_status(f"the budget was used up after {trials}, and the best of them is kept; {hint}")
-    for warning in measurement_warnings(result):
-        print_status(f"warning: {warning}")
-    print_program_warnings(result)
+    print_warnings(result)
     if is_retrieval(result["state"].get("demos")):
         print_status(f"note: {RETRIEVAL_NOTICE}")
     if as_json:

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from meshnode.cli.common.output import print_json, print_line, print_pairs, print_status, print_table
+from meshnode.cli.common.warning_output import print_warning, print_warnings
 from meshnode.cli.optimize.report import held_out_pairs
 from meshnode.cli.optimize.result_file import print_loading
 from meshnode.cli.optimize.selection_file import write_selection
@@ -65,12 +66,13 @@ def report_selection(found: dict[str, Any], out: Path | None, *, as_json: bool) 
             written = out
     finally:  # a file that cannot be written must not lose the result
         print_selection(found, as_json=as_json, is_brief=True, file=written)
-    if warning := found.get("warning"):
-        print_status(f"warning: {warning}")
+    print_warnings(found)
     if not has_result:
         raise MeshError("no demo was selected; give more examples, or raise --deadline")
     if found["proof"] is None:
-        print_status(f"warning: NOT AGREED BY THE MESH; one node selected these demos, because {found['reason']}")
+        from meshnode.optimization.demos.result import NOT_AGREED
+
+        print_warning(NOT_AGREED.format(found["reason"]))  # an earlier release does not list it
         if out is not None:
             print_status(f"{out} has the demos but no proof")
     if out is not None and found.get("dspy_state"):

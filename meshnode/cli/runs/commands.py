@@ -15,6 +15,7 @@ from meshnode.cli.common.file_options import FILE
 from meshnode.cli.common.options import json_option, runs_option
 from meshnode.cli.common.output import CELL, brief, print_json, print_pairs, print_status, print_table, print_text
 from meshnode.cli.common.plot import plot
+from meshnode.cli.common.warning_output import print_warnings
 from meshnode.cli.connection.flags import mesh_options
 from meshnode.cli.connection.http_client import post
 from meshnode.cli.connection.mesh_connection import MeshConnection
@@ -132,11 +133,13 @@ def show(
         if as_json:
             history = [{"name": p.name, "value": p.value, "step": p.step, "at": p.at} for p in stored.history()]
             details = {"trials": trials, "models": models, "conditions": conditions, "history": history}
+            details["warnings"] = stored.warnings
             print_json({**_plain(found), **details, "score_history": msgspec.to_builtins(observed)})
             return
         curve, unit = _curve(stored)
     _print(found, trials, models, curve, unit, conditions)
     _print_score_history(observed, found.created)
+    print_warnings(found.summary or {})
     if (how := resume_hint(found)) is not None:
         print_status(f"to resume this run, {how}")
 
@@ -291,7 +294,7 @@ def _print(
     from meshnode.storage.run_liveness import MESH_STATUS, run_status
     from meshnode.storage.runs import MESH
 
-    hidden = (MESH_STATUS,) if _score(run) else (MESH_STATUS, "score")
+    hidden = (MESH_STATUS, "warning") if _score(run) else (MESH_STATUS, "warning", "score")
     summary = {name: value for name, value in (run.summary or {}).items() if name not in hidden}
     shown = {name: value for name, value in summary.items() if not isinstance(value, dict | list | None)}
     if "score" in summary:
@@ -323,7 +326,9 @@ def _print(
             **settings,
             **({"pinned": "variables"} if PINNED in run.settings else {}),
             **{label: brief(text) for label, text in labeled(conditions or {}).items()},
-            **({"mixed": "; ".join(changes)} if (changes := summary.get("mixed") or mixed(conditions or {})) else {}),
+            **(
+                {"mixed": "; ".join(changes)} if "mixed" not in summary and (changes := mixed(conditions or {})) else {}
+            ),
             **tested,
             **shown,
             **receipt_pairs(summary.get("receipt", {})),

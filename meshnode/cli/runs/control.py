@@ -16,6 +16,7 @@ import click
 from meshnode.cli.common.file_options import FILE
 from meshnode.cli.common.options import budget_option, json_option, price_option
 from meshnode.cli.common.output import print_json, print_pairs, print_status, print_table
+from meshnode.cli.common.warning_output import print_warnings
 from meshnode.cli.connection.flags import mesh_options
 from meshnode.cli.connection.http_client import UPLOAD_S, get, get_lines, post
 from meshnode.cli.connection.mesh_connection import MeshConnection
@@ -104,7 +105,6 @@ def wait(
     from meshnode.cli.evaluate import command as evaluate
     from meshnode.cli.evaluate import map_run
     from meshnode.cli.evaluate.rows import EvalRowWriter
-    from meshnode.cli.runs.rows import print_warnings
     from meshnode.evaluation.options import NO_METRIC
 
     if (target := resolve(run, node)).form == "sweep":
@@ -293,16 +293,20 @@ def _detached_path(run: str, target: Target) -> str:
 def _attached_status(run_id: str, node: MeshConnection) -> dict[str, Any]:
     import msgspec
 
+    from meshnode.evaluation.conditions import warnings_of
     from meshnode.storage.run_liveness import run_status
     from meshnode.storage.runs import NAME, Run
 
     run = msgspec.convert(get(node, f"/data/runs/{run_id}/records"), Run)
     figures = {key: (run.summary or {}).get(key) for key in ("score", "examples", "failed")}
     shown = {"run": run.run_id, "name": run.settings.get(NAME, ""), "status": run_status(run)}
+    if warnings := warnings_of(run.summary or {}):
+        shown["warnings"] = warnings
     return {**shown, **figures, "kind": run.kind, "program": run.program, "detached": False}
 
 
 def _print_attached(status: dict[str, Any], *, as_json: bool) -> None:
+    print_warnings(status)
     if as_json:
         print_json(status)
     else:
@@ -385,6 +389,7 @@ def _follow(
                     return dict(line["result"])
                 best = line.get("best", best)
                 if now := line.get("status"):
+                    print_warnings(now)
                     run, is_waiting = now, now["status"] in ("queued", "running") or now.get("is_stopping")
                     counts = {"done": now["done"], "total": now["total"], "waiting": is_waiting and now["reason"]}
                     show({"failed": 0, "rate": 0.0, "score": 0.0, **(now["progress"] or {}), **counts})

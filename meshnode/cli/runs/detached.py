@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import click
 
 from meshnode.cli.common.output import failure_pairs, print_json, print_pairs, print_status
+from meshnode.cli.common.warning_output import print_warning, print_warnings
 from meshnode.cli.connection.mesh_connection import MeshConnection
 from meshnode.core.text.money import dollars, explain_unconfirmed, plus_unconfirmed
 
@@ -74,8 +75,8 @@ def submit_detached(
             options = {**variant, "by": user_at_host()} | ({} if notify is None else {"notify": notify})
             status = client.submit(program, examples, options)
             statuses.append(status)
-            if "warning" in status:
-                print_status(f"warning: {status['warning']}")
+            print_warning(status.get("warning", ""))  # about the mesh
+            print_warnings(status)
             if not as_json:
                 print_run_status(status, as_json=False)
                 command = ["meshnode", "runs", "wait", status["run"], *node.flags()]
@@ -87,10 +88,13 @@ def submit_detached(
 
 
 def print_run_status(status: Mapping[str, Any], *, as_json: bool) -> None:
-    """Print one run's status."""
+    """Print one run's status and warnings."""
+    print_warnings(status)
     if as_json:
         print_json(status)
         return
+    if status["status"] == "done" and status.get("warnings"):
+        status = {**status, "reason": ""}  # it repeats them
     copies, since = status["copies"], status.get("waiting_since")
     figures = {
         "score": format_score(status),

@@ -11,6 +11,7 @@ import click
 from meshnode.cli.common.dataset_options import metrics_option
 from meshnode.cli.common.options import budget_option, json_option, runs_option
 from meshnode.cli.common.output import print_json, print_pairs, print_status, reserve_stdout
+from meshnode.cli.common.warning_output import print_warnings
 from meshnode.cli.connection.flags import app_options, mesh_options
 from meshnode.cli.connection.mesh_connection import MeshConnection
 from meshnode.cli.runs.lookup import load_run
@@ -44,7 +45,7 @@ def rescore(
     from meshnode.cli.evaluate.clients import program_client
     from meshnode.cli.evaluate.command import exit_by_score
     from meshnode.cli.evaluate.execution import HttpProgramClient
-    from meshnode.cli.runs.rows import format_failed, format_spend, print_warnings, score_pairs
+    from meshnode.cli.runs.rows import format_failed, format_spend, score_pairs
     from meshnode.evaluation.metrics import is_built_in
     from meshnode.evaluation.results import Row, Spent, row_from_json
     from meshnode.runs.rescoring import score_here

@@ -7,19 +7,16 @@ from itertools import chain, islice
 from typing import TYPE_CHECKING, Any
 
 from meshnode.cli.common.output import CELL, brief, print_json_list, print_line, print_pairs, print_status, print_table
-from meshnode.core.logs import is_new_warning
 from meshnode.core.text.counts import counted
 from meshnode.core.text.json_text import to_json
 from meshnode.core.text.money import dollars, plus_unconfirmed
-from meshnode.evaluation.conditions import measurement_warnings
+from meshnode.evaluation.conditions import RETRY_HINT
 from meshnode.evaluation.table_export import error_line, line_of, plain
 
 if TYPE_CHECKING:
     from meshnode.evaluation.comparison import Comparison
     from meshnode.evaluation.results import Row
     from meshnode.runs import StoredRun
-
-RETRY_HINT = "run them again with --resume RUN --retry-failed"
 
 
 def print_rows(
@@ -179,23 +176,6 @@ def score_pairs(result: Mapping[str, Any]) -> dict[str, object]:
         "cached": (count := result.get("cached")) and f"{count:,} of {result['examples']:,} rows",
     }
     return {name: value for name, value in pairs.items() if value}
-
-
-def print_warnings(result: Mapping[str, Any], prefix: str = "") -> None:
-    """Print the reasons to distrust a result: outages, changed conditions, truncation and a failed save."""
-    warnings = measurement_warnings(result)
-    if count := result.get("infrastructure_failed"):
-        hint = RETRY_HINT.replace("RUN", result["run"]) if "run" in result else "try --wait-out-outages"
-        warnings.append(f"{counted(count, 'row')} failed because of a server or the network, not the program; {hint}")
-    for warning in filter(None, [*warnings, result.get("save_error")]):
-        print_status(f"warning: {prefix}{warning}")
-    print_program_warnings(result)
-
-
-def print_program_warnings(result: Mapping[str, Any]) -> None:
-    """Print how a program behaved differently than it would in one Python process."""
-    for warning in filter(is_new_warning, result.get("warnings", ())):  # a node in this process has logged them
-        print_status(f"warning: {warning}")
 
 
 def format_spend(spent: Mapping[str, Any]) -> str:

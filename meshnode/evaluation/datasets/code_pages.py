@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import warnings
 
+from meshnode.core.run_warnings import current_warnings
 from meshnode.core.text.code_pages import likely_pages
 from meshnode.core.text.text_files import encoding_of, not_unicode
 from meshnode.errors import InvalidInput
@@ -12,6 +13,12 @@ from meshnode.evaluation.datasets.file_source import Source
 
 class DataWarning(UserWarning):
     """A file was read using a guess that the user should check."""
+
+
+def warn_of_data(message: str) -> None:
+    """Issue a DataWarning, and store it with the run that is reading the data, if any."""
+    warnings.warn(message, DataWarning, stacklevel=2)
+    current_warnings().add(message, is_shown=True)
 
 
 def page_of(source: Source) -> str | None:
@@ -27,9 +34,5 @@ def page_of(source: Source) -> str | None:
     if len(likely) != 1:
         raise InvalidInput(f"{source.name}: {not_unicode(source.name, head)}")
     [page] = likely
-    warnings.warn(
-        f"{source.name} is not UTF-8; it was read as {page}. If characters look wrong, save it as CSV UTF-8",
-        DataWarning,
-        stacklevel=2,
-    )
+    warn_of_data(f"{source.name} is not UTF-8; it was read as {page}. If characters look wrong, save it as CSV UTF-8")
     return page

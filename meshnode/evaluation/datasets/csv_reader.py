@@ -10,14 +10,13 @@ from __future__ import annotations
 import csv
 import itertools
 import re
-import warnings
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Literal
 
 from meshnode.errors import InvalidInput
-from meshnode.evaluation.datasets.code_pages import DataWarning
+from meshnode.evaluation.datasets.code_pages import warn_of_data
 from meshnode.evaluation.datasets.file_source import MAX_LINE_BYTES, Text
 from meshnode.evaluation.datasets.table_layout import Row, examples_of
 
@@ -88,7 +87,7 @@ def _rows(dialect: _CsvDialect, lines: Iterable[str], name: str, width: int, num
                     outcome = "are read as separate rows, with the quotes as text"
                 if not has_warned:
                     where = f"{name}: two quotes enclose lines {number} to {number + len(consumed) - 1}"
-                    warnings.warn(f"{where}, which {outcome}", DataWarning, stacklevel=1)
+                    warn_of_data(f"{where}, which {outcome}")
                     has_warned = True
             for at, row in found:
                 is_blank = not any(cell.strip() for cell in row)

@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import math
 import re
-import warnings
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from itertools import chain, islice
 
-from meshnode.evaluation.datasets.code_pages import DataWarning
+from meshnode.evaluation.datasets.code_pages import warn_of_data
 
 _SAMPLE_ROWS = 20
 _TOTAL = re.compile(
@@ -82,4 +81,4 @@ def _number(cell: str) -> float | None:
 def _warn(name: str, position: str, what: str, row: Mapping[str, str]) -> None:
     cells = ", ".join(cell.strip()[:20] for cell in row.values() if cell.strip())[:80]
     message = f"{name}: the {position} row looks like {what} ({cells}), but counts as an example; delete it if so"
-    warnings.warn(message, DataWarning, stacklevel=1)
+    warn_of_data(message)

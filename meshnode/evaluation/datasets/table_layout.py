@@ -6,14 +6,13 @@ guessed, and a column without a name, each raise a DataWarning.
 
 from __future__ import annotations
 
-import warnings
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from itertools import chain, islice, zip_longest
 from typing import NamedTuple
 
 from meshnode.errors import InvalidInput
-from meshnode.evaluation.datasets.code_pages import DataWarning
+from meshnode.evaluation.datasets.code_pages import warn_of_data
 from meshnode.evaluation.datasets.column_mapping import positional_name
 from meshnode.evaluation.datasets.field_names import header_evidence, is_common_name
 
@@ -142,4 +141,4 @@ def _unused(name: str, taken: Sequence[str]) -> str:
 
 
 def _warn(name: str, problem: str) -> None:
-    warnings.warn(f"{name}: {problem}", DataWarning, stacklevel=1)
+    warn_of_data(f"{name}: {problem}")

@@ -11,7 +11,7 @@ from contextlib import closing
 from typing import Any
 
 from meshnode.errors import InvalidInput
-from meshnode.evaluation.datasets.code_pages import DataWarning
+from meshnode.evaluation.datasets.code_pages import DataWarning, warn_of_data
 from meshnode.evaluation.datasets.file_source import Source
 from meshnode.evaluation.datasets.table_layout import Row, examples_of
 
@@ -36,7 +36,7 @@ def read_workbook(source: Source, *, header: bool = True) -> Iterator[dict[str, 
             if len(sheets) > 1:
                 others = ", ".join(repr(one.title) for one in sheets[1:])
                 message = f"{source.name}: reading the sheet {sheets[0].title!r}, not {others}; move another one first"
-                warnings.warn(message, DataWarning, stacklevel=1)
+                warn_of_data(message)
             for sheet in sheets[:1]:
                 yield from _examples(_rows(sheet, formulas[sheet.title], source.name), source.name, header=header)
     except (InvalidInput, DataWarning):  # the latter where warnings are errors
@@ -62,7 +62,7 @@ def _rows(sheet: Any, formulas: Any, name: str) -> Iterator[Row]:
                 problem = f"the formula in {unsaved.coordinate} has no stored result"
                 raise InvalidInput(f"{name}: {problem}; open the workbook and save it again")
         if failed := next((cell for cell in cells if cell.data_type == "e"), None):
-            warnings.warn(f"the workbook has cells with the error {failed.value}", DataWarning, stacklevel=1)
+            warn_of_data(f"the workbook has cells with the error {failed.value}")
         texts = [_text_of(cell.value, cell.number_format or "") for cell in cells]
         while texts and not texts[-1].strip():
             texts.pop()

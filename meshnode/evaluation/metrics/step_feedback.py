@@ -11,19 +11,17 @@ import inspect
 from collections.abc import Mapping
 from typing import Any
 
-import structlog
 from msgspec.structs import replace
 
 from channels.text import readable
 from meshnode.account import Step
 from meshnode.core.decode_errors import UNDECODABLE
+from meshnode.core.run_warnings import warn
 from meshnode.core.text.json_text import from_json
 from meshnode.core.tracebacks import one_line
 from meshnode.evaluation.metrics import Metric
 from meshnode.evaluation.metrics.arguments import as_fields
 from meshnode.evaluation.metrics.results import measure
-
-log = structlog.get_logger("meshnode.evaluation")
 
 
 def add_step_feedback(metrics: Mapping[str, Metric], example: Any, prediction: Any, steps: list[Step]) -> None:
@@ -37,7 +35,7 @@ def add_step_feedback(metrics: Mapping[str, Metric], example: Any, prediction: A
         try:
             _, details = measure({name: lambda *pair, about=about: metric(*pair, *about)}, example, prediction)
         except Exception as error:
-            log.warning(f"the metric gave no feedback on {name!r}: {one_line(error)}")
+            warn(f"the metric gave no feedback on {name!r}: {one_line(error)}")
             continue
         if details is not None:
             steps[at] = replace(steps[at], feedback=readable(details.feedback))

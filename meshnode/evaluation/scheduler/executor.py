@@ -17,9 +17,8 @@ from dataclasses import dataclass
 from typing import Protocol, TypeAlias, cast
 
 import msgspec
-import structlog
 
-from meshnode.core.logs import is_new_warning
+from meshnode.core.run_warnings import warn
 from meshnode.errors import MeshError, MeshTimeout, Unreachable
 from meshnode.evaluation.scheduler.effects import Cancel, Count, Effect, Fail, Send, Starved, Stuck
 from meshnode.evaluation.scheduler.eligible_nodes import classify
@@ -34,8 +33,6 @@ WATCHDOG_GAP_S = 0.1  # at least, between two scans of all calls
 
 #: (node id, task, timeout in seconds) -> reply; see `RunTask` for errors
 SendTask: TypeAlias = Callable[[str, RunTask, float], Awaitable[TaskReply]]
-
-log = structlog.get_logger("meshnode.evaluation")
 
 
 @dataclass(frozen=True, slots=True)
@@ -147,7 +144,6 @@ class PlanExecutor:
         self._watchdog_at = math.inf
         self._checks: set[asyncio.Task[None]] = set()
         self.unable: dict[str, MeshError] = {}
-        self.warnings: set[str] = set()  # from the workers' replies
 
     def perform(self, effects: Iterable[Effect]) -> None:
         """Perform effects in order. Effects that they trigger are queued behind the existing ones."""
@@ -275,10 +271,7 @@ class PlanExecutor:
             return self._failed(call, seconds, error)
         except TimeoutError:
             return self._failed(call, seconds, MeshTimeout(f"no answer within {seconds:.0f} s"))
-        for warning in response.warnings:
-            self.warnings.add(warning)
-            if is_new_warning(warning):
-                log.warning(warning)
+        warn(*response.warnings)
         if response.is_paid:
             self._plan.may_hedge = False
         if host_failure is None:

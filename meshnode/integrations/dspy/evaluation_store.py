@@ -10,12 +10,13 @@ from typing import Any
 import structlog
 from msgspec.structs import replace
 
+from meshnode.core.run_warnings import collect_warnings
 from meshnode.core.serialization import pack
 from meshnode.errors import MeshError
-from meshnode.evaluation.conditions import measurement_warnings
 from meshnode.evaluation.dataset import digest_of, fields_of
 from meshnode.evaluation.metrics.results import measure
 from meshnode.evaluation.request import KIND, PreparedRun, run_settings
+from meshnode.evaluation.result_warnings import with_warnings
 from meshnode.evaluation.results import Row
 from meshnode.evaluation.row_aggregator import RowAggregator
 from meshnode.evaluation.run_writer import OpenRun
@@ -56,16 +57,18 @@ class EvaluationRecord:
             whole = replace(row, facts=() if index else facts, example=packed, at=time.time())
             rows.append(to_finished(whole, digest_of(packed)))
         prepared = PreparedRun(KIND, self._program, self._settings, state=self._state)
-        with OpenRun(None, prepared, durability="background") as run:
+        with collect_warnings(log.warning) as warnings, OpenRun(None, prepared, durability="background") as run:
+            for warning in list(self.observer.warnings):
+                warnings.add(warning, is_shown=True)
             result = self._rows.result(
                 time.monotonic(), "local", retries=0, hedges=0, complete=complete, run=run.run_id
             )
             truncated, cached = (min(count, len(rows)) for count in (self.observer.truncated, self.observer.cached))
             result = replace(result, nodes={}, truncated=truncated, cached=cached)
             run.add(rows)
-            run.end_with(result)
-        for warning in filter(None, [*measurement_warnings(result.summary()), run.save_error]):
-            log.warning(warning)
+            run.end_with(with_warnings(result))
+        if run.save_error:
+            log.warning(run.save_error)
         return run.run_id
 
     def _scored(self, index: int, prediction: Any, result: Any) -> Row:

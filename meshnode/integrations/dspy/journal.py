@@ -17,6 +17,7 @@ from typing import Any
 
 import dspy
 
+from meshnode.core.run_warnings import warn_of_outcome
 from meshnode.core.serialization import pack, unpack
 from meshnode.core.text.redaction import hide_in_text
 from meshnode.detached.repointed_models import Fingerprints, repointed
@@ -74,6 +75,10 @@ class ForwardJournal:
             for finished in all_rows(self._open_run.store, run):
                 self._replies[finished.digest], self._next = finished.outcome, finished.index + 1
             self.repointed = self._used(repointed(dict(self._open_run.run.settings.get(_MODELS, ())), models))
+            for model in self.repointed:
+                warn_of_outcome(
+                    f"{model} is another model than when run {run} began, so its earlier results are not used"
+                )
             self._salt = " ".join(one for model in self.repointed for one in models[model]).encode()
             store = self._open_run.resumed_from
             self._scores = ScoreRecorder(None if store is None else store.load_checkpoint(run))

@@ -13,6 +13,7 @@ from types import TracebackType
 import dspy
 import structlog
 
+from meshnode.core.run_warnings import collect_warnings, warn, warn_of_outcome
 from meshnode.detached.repointed_models import Fingerprints, fingerprints_at
 from meshnode.errors import MeshError
 from meshnode.integrations.dspy.journal import ForwardJournal
@@ -64,32 +65,32 @@ class DspySession:
         if self._link.journal is not None:
             raise MeshError("a session is open already; close it before opening another")
         models = self._link.wait(_fingerprints(self._link.mesh))
-        with runs_in_mesh(self._mesh_id):
-            self._journal = ForwardJournal(self.run, self._runs, models)
-        for model in self._journal.repointed:
-            log.warning(f"{model} is another model than when run {self.run} began, so its earlier results are not used")
-        note_budget(self._link.mesh, self.run, self._budget_usd is not None)
-        try:
+        with ExitStack() as stack:
+            stack.enter_context(collect_warnings(log.warning))
+            with runs_in_mesh(self._mesh_id):
+                self._journal = ForwardJournal(self.run, self._runs, models)
+            stack.push(self._close_journal)
+            note_budget(self._link.mesh, self.run, self._budget_usd is not None)
             if self._budget_usd is not None:
                 limit = self._link.wait(self._set_limit(self._link.mesh))
-                self._stack.callback(lambda: self._link.wait(limit.aclose()))
-                self._stack.enter_context(_warning_of_direct_models())
-        except BaseException:
-            self._journal.close(done=False)
-            raise
-        self._stack.enter_context(charging_to(self.run))
+                stack.callback(lambda: self._link.wait(limit.aclose()))
+                stack.enter_context(_warning_of_direct_models())
+            stack.enter_context(charging_to(self.run))
+            self._stack = stack.pop_all()
         self._link.journal = self._journal
         return self
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        assert self._journal is not None, "the session must be entered first"
         self._link.journal = None
-        with self._stack:
-            self._journal.close(done=kind is None and not self.is_over_budget)
+        self._stack.__exit__(kind, error, traceback)
+
+    def _close_journal(self, kind: type[BaseException] | None, *_: object) -> None:
+        assert self._journal is not None, "the session must be entered first"
         if self.is_over_budget and kind is None:  # DSPy scores a failed call as 0 and carries on
-            log.warning(f"run {self.run!r} is incomplete, and its later calls failed: {self._journal.budget_error}")
+            warn_of_outcome(f"run {self.run!r} is incomplete, and its later calls failed: {self._journal.budget_error}")
+        self._journal.close(done=kind is None and not self.is_over_budget)
 
     async def _set_limit(self, mesh: Mesh) -> AsyncExitStack:
         """Set the run's budget, and return an exit stack that removes it."""
@@ -104,12 +105,14 @@ def _warning_of_direct_models() -> Iterator[None]:
     """Warn if the current model escapes the budget, and on exit if DSPy's history shows models without a price."""
     history = dspy.clients.base_lm.GLOBAL_HISTORY
     if (lm := dspy.settings.lm) is not None and (gap := why_unmetered(lm)):
-        log.warning(f"the budget cannot cover {gap}")
+        warn(f"the budget cannot cover {gap}")
     earlier = {entry.get("uuid") for entry in history}
-    yield
-    models = {str(entry.get("model")) for entry in list(history) if entry.get("uuid") not in earlier}
-    if unpriced := sorted(model for model in models if not model.startswith(PREFIX) and find_listed(model) is None):
-        log.warning(f"the budget did not cover {', '.join(unpriced)}: {UNPRICED}")
+    try:
+        yield
+    finally:
+        models = {str(entry.get("model")) for entry in list(history) if entry.get("uuid") not in earlier}
+        if unpriced := sorted(one for one in models if not one.startswith(PREFIX) and find_listed(one) is None):
+            warn(f"the budget did not cover {', '.join(unpriced)}: {UNPRICED}")
 
 
 async def _fingerprints(mesh: Mesh) -> Fingerprints:

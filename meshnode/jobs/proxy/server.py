@@ -51,18 +51,18 @@ class ProxyRequest(NamedTuple):
 
 
 class VendorProxy:
-    """The proxy of one command. direct: the servers that `--direct` exempts. notify: shows a line to the user.
+    """The proxy of one command. direct: the servers that `--direct` exempts. warn: receives its warnings.
 
     origins: the server that each of its connections to the gateway stands for, by the connection's own address.
     tunneled: the other hosts to which the command has connected. was_refused: by a client, for its certificate.
     """
 
-    def __init__(self, direct: Collection[str], notify: Callable[[str], None]) -> None:
+    def __init__(self, direct: Collection[str], warn: Callable[[str], None]) -> None:
         self.hosts = [host for host in VENDOR_HOSTS if not is_direct(f"https://{host}/", direct)]
         self.origins: dict[tuple[str, int], str] = {}
         self.tunneled: set[str] = set()
         self.port = 0
-        self._notify = notify
+        self._warn = warn
         self._authority, self._tls = create_authority(VENDOR_HOSTS)
         self._tasks: set[asyncio.Task[None]] = set()
         self.was_refused = self._is_trusted = False
@@ -130,8 +130,8 @@ class VendorProxy:
 
     def _report_refusal(self, host: str) -> None:
         self.was_refused = True
-        self._notify(
-            f"warning: a client refused the proxy's certificate for {host}; make it trust the file in the command's "
+        self._warn(
+            f"a client refused the proxy's certificate for {host}; make it trust the file in the command's "
             f"$SSL_CERT_FILE, or leave out --proxy and export its base URL, or exempt it with --direct {host}"
         )
 

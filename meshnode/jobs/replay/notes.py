@@ -5,6 +5,7 @@ The hooks append JSON lines to the file `notes`:
     ["code", CODE]   ["time", TEXT, LAYOUT]   ["zone", SECONDS]     values of this attempt, which are not stored
     ["choice", "seed", SITE, VALUE]                                 adds to the choices of a site in the script
     ["choice", "order", SITE, POSITION, VALUE]                      replaces them from that position on
+    ["warning", TEXT]                                               a warning that the hooks have printed
 
 Choices are stored in the run's copies, and each later attempt finds them in a JSON file named after their kind.
 """
@@ -23,6 +24,7 @@ from typing import Any
 import msgspec
 
 from meshnode.core.decode_errors import UNDECODABLE
+from meshnode.core.run_warnings import current_warnings
 from meshnode.detached.chunks import read_part
 from meshnode.errors import StorageError
 from meshnode.jobs.attempt import Attempt
@@ -52,6 +54,7 @@ class Notes:
         self._attempt = attempt
         self._file: int | None = None
         self._offset = 0
+        self._warnings = current_warnings()
         self._page = Part(CHOICE_PAGES, b"")
         self._changed: dict[int, Part] = {}
 
@@ -101,6 +104,8 @@ class Notes:
                         self.own_values.add_code(code)
                     case ["time", str(text), str(layout)]:
                         self.own_values.add_time(text, layout)
+                    case ["warning", str(text)]:
+                        self._warnings.add(text, is_shown=True)
                     case ["zone", int(offset_s)]:
                         self.own_values.add_zone(offset_s)
                     case ["choice", "seed", str(), int()] | ["choice", "order", str(), int(), [int(), float()]]:

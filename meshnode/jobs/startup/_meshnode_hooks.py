@@ -59,10 +59,12 @@ def when_imported(name: str, patch: Callable[[Any], None]) -> None:
 
 
 def warn(message: str) -> None:
-    """Write a warning to the job's log, once for each process."""
+    """Write a warning to the job's log and report it to the gateway, once for each process."""
     if message not in _warned and sys.__stderr__ is not None:
         _warned.add(message)
         print(f"[meshnode: warning: {message}]", file=sys.__stderr__, flush=True)
+        if (note := getattr(sys.modules.get("_meshnode_notes"), "note", None)) is not None:  # it imports this module
+            note("warning", message)
 
 
 def wrap(module_name: str, path: str, wrapper: Callable[..., Any]) -> None:

@@ -217,6 +217,7 @@ class SweepHandle:
             score_from=report.score_from if is_done else "",
             seconds=report.seconds,
             host=report.host,
+            warnings=report.warnings,
         )
 
 

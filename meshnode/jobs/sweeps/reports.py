@@ -31,6 +31,7 @@ class MemberReport(msgspec.Struct, frozen=True):
     host: str
     warning: str
     is_free: bool
+    warnings: list[str] = []
 
 
 class Reports(msgspec.Struct, frozen=True):
@@ -54,7 +55,9 @@ def report_of(spec: parts.JobSpec, state: parts.JobState, checkpoint: Checkpoint
     """Summarize a stored job."""
     score, source = ScoreHistory.load(checkpoint).final_score()
     is_free = state.attempts <= 1 and not state.replay.requested
-    return MemberReport(spec.values, score, source, round(state.seconds, 1), state.host, state.warning, is_free)
+    return MemberReport(
+        spec.values, score, source, round(state.seconds, 1), state.host, state.warning, is_free, state.warnings
+    )
 
 
 def serve_reports(mesh: Mesh, detached: DetachedRuns) -> None:

@@ -35,6 +35,7 @@ class SweepMember(msgspec.Struct, frozen=True, kw_only=True):
     score_from: str = ""
     seconds: float = 0.0
     host: str = ""
+    warnings: list[str] = []
 
 
 class SweepStatus(msgspec.Struct, frozen=True, kw_only=True):

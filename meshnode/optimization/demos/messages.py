@@ -90,11 +90,12 @@ class CancelSelection(Request[bool], array_like=True, frozen=True):
 
 
 class SelectionUpdate(msgspec.Struct, frozen=True):
-    """One item of a selection stream: progress, or the final result."""
+    """One item of a selection stream: progress, a warning, or the final result."""
 
     progress: RoundProgress | None = None
     chosen: Selection | None = None
     run: str | None = None
+    warning: str = ""
 
 
 class SelectDemos(Request[SelectionUpdate], array_like=True, frozen=True):
@@ -102,6 +103,7 @@ class SelectDemos(Request[SelectionUpdate], array_like=True, frozen=True):
 
     The response streams progress updates and ends with the selection. derives_deadline: `deadline_s` is only for a
     node of an earlier release; others have no deadline then. options: see `RemoteSelectOptions`.
+    warnings: the caller's own, about its input. Unless this is None, new ones are streamed as they arise.
     """
 
     command: ClassVar[str] = "mesh.demos.select"
@@ -119,6 +121,7 @@ class SelectDemos(Request[SelectionUpdate], array_like=True, frozen=True):
     runs: int = RUNS
     derives_deadline: bool = False
     options: dict[str, Any] = msgspec.field(default_factory=dict)
+    warnings: list[str] | None = None
 
 
 class GetRecentRounds(Request[list[RoundProgress]], array_like=True, frozen=True):

@@ -9,11 +9,10 @@ from itertools import islice
 from typing import Annotated, Any, TypedDict
 
 import msgspec
-import structlog
 
 from consensus.selection.agreement import Rules
 from consensus.selection.choice import Weights
-from meshnode.core.logs import is_new_warning
+from meshnode.core.run_warnings import warn
 from meshnode.core.text.json_text import from_json, to_common_json
 from meshnode.core.text.suggestions import other_case
 from meshnode.errors import InvalidInput
@@ -57,8 +56,6 @@ from meshnode.optimization.request import INPUTS, examples_digest
 from meshnode.programs.adapters import Predictor
 from meshnode.programs.state_validation import split_model
 from meshnode.storage.runs import NAME, Runs
-
-log = structlog.get_logger("meshnode.demos")
 
 KIND = "selection"
 COLUMNS = "columns"  # in a run's settings: the program's name for each column in another letter case
@@ -206,11 +203,10 @@ async def prepare(
     fields = {name for one in examples for name in one}
     columns = {column: name for name in sorted(names - fields) if (column := other_case(name, fields - names))}
     inputs = find_inputs(renamed(examples, columns), described.inputs, None)
-    for gap in described.gaps if request.budget_usd is not None and request.run is None else ():
-        log.warning(f"the budget cannot cover {gap}")
-    notice = uncovered_labels(examples, request.k) if request.run is None else ""
-    if notice and is_new_warning(notice):
-        log.warning(notice)
+    for gap in described.gaps if request.budget_usd is not None else ():
+        warn(f"the budget cannot cover {gap}")
+    if request.run is None:
+        warn(uncovered_labels(examples, request.k))
     details = {NAME: request.name, INPUTS: list(inputs.names), COLUMNS: columns or None}
     return PreparedRun(KIND, program, identity, details)
 

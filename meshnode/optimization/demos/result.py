@@ -17,6 +17,8 @@ from meshnode.evaluation.results import Spent
 from meshnode.optimization.demos.trace import steps_of
 from meshnode.optimization.results import HeldOut
 
+NOT_AGREED = "NOT AGREED BY THE MESH; one node selected these demos, because {}"
+
 
 class TriedSize(msgspec.Struct, frozen=True, kw_only=True):
     """A number of demos that the search has scored.
@@ -47,7 +49,8 @@ class Selection(msgspec.Struct, frozen=True, kw_only=True):
     tolerated: the number of lying validators that the scores were checked against. None for a local selection.
     fault_tolerance: "byzantine-tolerant" if that is at least one, or else "crash-tolerant": all must be honest.
 
-    The proof does not cover these. warning: what has weakened the result, such as a short deadline.
+    The proof does not cover these. warnings: all of the run's warnings.
+    warning: those that arose during the search and its test, such as a short deadline, in one string.
     held_out: the scores with and without the demos on examples that the search never saw; None if there were too few.
     run: the id of the stored run. spent: on models; None without a request, or if a session or job paid.
     dspy_state: a DSPy program's state with these demos, for its `load_state`. hosts: the proposers' names, by node id.
@@ -75,6 +78,7 @@ class Selection(msgspec.Struct, frozen=True, kw_only=True):
     inputs: list[str] = []
     tolerated: int | None = None
     sizes: list[TriedSize] = []
+    warnings: list[str] = []
 
     @property
     def score(self) -> float:

@@ -10,8 +10,10 @@ from pathlib import Path
 from typing import Any, TypeAlias, Unpack
 
 import msgspec
+import structlog
 
 from consensus.selection.choice import Weights
+from meshnode.core.run_warnings import collect_warnings, listen_for_warnings
 from meshnode.core.serialization import unpack
 from meshnode.errors import InvalidInput, MeshError
 from meshnode.evaluation.dataset import Examples, read_all
@@ -42,6 +44,8 @@ from meshnode.optimization.demos.validator import Validator
 
 #: (program, options) -> the context of a run: its view of the mesh, and the options with the node's defaults.
 RunScope: TypeAlias = Callable[[str, Mapping[str, Any]], AbstractAsyncContextManager[tuple[Mesh, Mapping[str, Any]]]]
+
+log = structlog.get_logger("meshnode.demos")
 
 
 class Demos:
@@ -135,6 +139,12 @@ class Demos:
             "runs": runs,
             "on_progress": on_progress,
         }
+        with collect_warnings(log.warning):
+            return await self._select(program, train, given, options, started)
+
+    async def _select(
+        self, program: str, train: Examples, given: Mapping[str, Any], options: Mapping[str, Any], started: float
+    ) -> Selection:
         async with self._scope(program, options) as (mesh, completed):
             request = selection_request(program, {**given, **completed})
             examples = [dict(example) for example in await read_all(train)]
@@ -171,27 +181,34 @@ class Demos:
             raise InvalidInput(f"a selection on another node has no option {min(unknown)!r}; leave it out")
         run_ids: list[str | None] = [None]
         steps: asyncio.Queue[SelectionUpdate] = asyncio.Queue()
-        choosing = asyncio.get_running_loop().create_task(
-            self.select(
-                message.program,
-                unpack(message.train),
-                k=message.k,
-                metric=message.metric,
-                weights=message.weights,
-                deadline_s=None if message.derives_deadline else message.deadline_s,
-                threshold=message.threshold,
-                state=msgspec.json.decode(message.state) if message.state else None,
-                labelled=message.labelled,
-                runs=message.runs,
-                on_progress=lambda progress: steps.put_nowait(SelectionUpdate(progress, run=run_ids[-1])),
-                on_run=run_ids.append,
-                **message.options,
-            ),
-            name="demos select",
-        )
+        loop = asyncio.get_running_loop()
+
+        def send_warning(text: str) -> None:
+            if message.warnings is not None:
+                loop.call_soon_threadsafe(steps.put_nowait, SelectionUpdate(warning=text))
+
+        async def choose() -> Selection:
+            with listen_for_warnings(send_warning, message.warnings or ()):
+                return await self.select(
+                    message.program,
+                    unpack(message.train),
+                    k=message.k,
+                    metric=message.metric,
+                    weights=message.weights,
+                    deadline_s=None if message.derives_deadline else message.deadline_s,
+                    threshold=message.threshold,
+                    state=msgspec.json.decode(message.state) if message.state else None,
+                    labelled=message.labelled,
+                    runs=message.runs,
+                    on_progress=lambda progress: steps.put_nowait(SelectionUpdate(progress, run=run_ids[-1])),
+                    on_run=run_ids.append,
+                    **message.options,
+                )
+
+        choosing = loop.create_task(choose(), name="demos select")
         choosing.add_done_callback(lambda _: steps.put_nowait(SelectionUpdate()))
         try:
-            while (step := await steps.get()).progress is not None:
+            while (step := await steps.get()).progress is not None or step.warning:
                 yield step
             yield SelectionUpdate(chosen=await choosing)
         finally:

@@ -7,11 +7,11 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
-import structlog
 from msgspec.structs import replace
 
 from consensus.machines.ledger import NANO
 from consensus.machines.rounds import MAX_VALIDATORS
+from meshnode.core.run_warnings import warn
 from meshnode.core.serialization import pack
 from meshnode.core.text.money import dollars
 from meshnode.errors import AppError, BudgetUsedUp
@@ -49,8 +49,6 @@ from meshnode.optimization.sampling import (
 )
 from meshnode.optimization.state_precheck import predictors_of, shows_demos
 from meshnode.programs.tasks.run_context import current_run
-
-log = structlog.get_logger("meshnode.demos")
 
 ADVISED_MARGIN = 1.5  # the next pricing may differ, and requests in flight reserve more than they cost
 
@@ -136,7 +134,7 @@ async def fitted(
             )
             if current_run().job is None:
                 raise BudgetUsedUp(problem, run_id=spec.account)
-            log.warning(f"{problem}; the job may pause before it has a result")
+            warn(f"{problem}; the job may pause before it has a result")
         await store_runs(run, affordable)
     used, runs = await job.size(fit(affordable))
     if used < spec.examples:

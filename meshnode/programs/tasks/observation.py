@@ -55,6 +55,7 @@ class TaskObserver:
     """Collects the conditions that one task used. Thread-safe.
 
     truncated: the task's responses that hit the token limit. cached: those that came from DSPy's cache.
+    warnings: those of its remote calls, as an ordered set.
     """
 
     def __init__(self, options: TaskOptions) -> None:
@@ -63,6 +64,7 @@ class TaskObserver:
         self.facts: dict[Fact, None] = {}
         self.truncated = 0
         self.cached = 0
+        self.warnings: dict[str, None] = {}
         self._is_scoring = False
 
     def __deepcopy__(self, _: Any) -> TaskObserver:

@@ -41,7 +41,7 @@ class JobPage {
     $("job-resume").hidden = !["paused", "failed"].includes(status?.status);
     $("job-cancel").hidden = !(status && isUnfinished(status));
     $("job-actions").hidden = $("job-resume").hidden && $("job-cancel").hidden;
-    $("about-reason").hidden = !status?.reason;
+    $("about-reason").hidden = !status?.reason || (status.status === "done" && run.warnings?.length > 0); // it would repeat them
     setText($("about-reason"), status?.reason ?? "");
     const { spent_usd: spent = run.models.reduce((sum, one) => sum + (one.cost_usd ?? 0), 0), budget, unconfirmed_usd: unconfirmed } = status ?? {};
     const isUnpriced = run.models.some((one) => one.answered && one.cost_usd === null);

@@ -277,7 +277,13 @@ function labelRow(element, index, row) {
   setText(output, row ? `${row.truncated ? "[truncated] " : ""}${row.error ?? row.output ?? ""}` : "…");
 }
 
+function drawWarnings(list, warnings = []) {
+  list.hidden = !warnings.length;
+  if (list.textContent !== warnings.join("")) list.replaceChildren(...warnings.map((text) => make("li", {}, text)));
+}
+
 function drawHeading(run) {
+  drawWarnings($("about-warnings"), run.warnings);
   setText($("about-title"), run.program);
   setText($("where"), run.run_id);
   setText($("about-state"), runStatusOf(run));
@@ -310,8 +316,6 @@ function drawAbout(run) {
   drawHeading(run);
   drawFigures(withProgress(run));
   if (isSelection(run)) drawSelection(run);
-  $("about-mixed").hidden = !run.mixed;
-  setText($("about-mixed"), run.mixed ? `This result is mixed. During the run, this changed: ${run.mixed.map(isolate).join("; ")}` : "");
   $("about-conditions").hidden = !Object.keys(run.conditions ?? {}).length;
   $("about-conditions-list").replaceChildren(fieldsOf(run.conditions ?? {}));
   $("about-program").hidden = run.state_of_program === null;

@@ -36,11 +36,9 @@ function drawSizes(run) {
 }
 
 function drawSelection(run) {
-  const { held_out: test, warning = "" } = run.summary, demos = run.demos ?? [], list = $("demo-list");
+  const { held_out: test } = run.summary, demos = run.demos ?? [], list = $("demo-list");
   $("about-verdict").hidden = !(test?.difference < 0);
   if (test) setText($("about-verdict"), `The program scored better without demos: ${test.base_score.toFixed(2)} against ${test.score.toFixed(2)}.`);
-  $("about-reason").hidden = !warning;
-  setText($("about-reason"), warning);
   $("with-demos").hidden = run.summary.demos === 0; // its only rows are then stored as those with demos
   drawSizes(run);
   $("demos").hidden = !demos.length;

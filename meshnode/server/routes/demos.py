@@ -1,7 +1,8 @@
 """Demo selection over HTTP.
 
 POST /demos   selects demos and returns them with their digest and proof. With Accept: application/x-ndjson, it
-              streams {"progress": …} lines, then {"result": …} or {"error": …}
+              streams {"progress": …} lines, then {"result": …} or {"error": …}. A client that sends the header
+              Meshnode-Warnings also gets {"warnings": […]} lines
 POST /demos/cancel   stops the attached selection {"run": ID}, on whichever member coordinates it
 GET /demos    the last known state of this node's recent rounds
 """
@@ -18,6 +19,7 @@ from starlette.responses import Response, StreamingResponse
 from starlette.routing import Route
 
 from meshnode.core.fan_out import alive_peers, request_all
+from meshnode.core.run_warnings import HEADER, WARNINGS
 from meshnode.core.serialization import pack
 from meshnode.errors import InvalidInput, MeshError
 from meshnode.gateway.http.request_body import parse_body
@@ -26,6 +28,7 @@ from meshnode.optimization.demos.messages import CancelSelection, GetRecentRound
 from meshnode.optimization.demos.progress import plain
 from meshnode.optimization.demos.request import RemoteSelectOptions
 from meshnode.optimization.demos.round_spec import MAX_DEADLINE_S, DemoCount
+from meshnode.server.client_warnings import client_warnings
 from meshnode.server.node_protocol import ServedNode
 from meshnode.server.responses import error_body, json_response, to_json
 from meshnode.server.routes import node_of
@@ -65,7 +68,7 @@ async def select_demos(request: Request) -> Response:
     """Select demos by a consensus round or locally, within the deadline."""
     node = node_of(request)
     body = await parse_body(request, strict_struct(SelectDemosBody, allows_null=True), MAX_BODY_BYTES)
-    steps = _steps(node, body)
+    steps = _steps(node, body, client_warnings(request.headers) if HEADER in request.headers else None)
     if LINES in request.headers.get("accept", ""):
         return StreamingResponse(_lines(steps), media_type=LINES)
     result, disconnect = asyncio.create_task(_result(steps)), asyncio.ensure_future(request.receive())
@@ -93,17 +96,21 @@ async def cancel_selection(request: Request) -> Response:
     return json_response({"run": body.run, "cancelled": any(responses.replies.values())})
 
 
-def _steps(node: ServedNode, body: msgspec.Struct) -> AsyncIterator[SelectionUpdate]:
+def _steps(node: ServedNode, body: msgspec.Struct, warnings: list[str] | None) -> AsyncIterator[SelectionUpdate]:
     mesh, given = node.mesh, {name: value for name, value in msgspec.structs.asdict(body).items() if value is not None}
     options = {name: given.pop(name) for name in RemoteSelectOptions.__annotations__ if name in given}
     derives_deadline, deadline_s = "deadline_s" not in given, given.setdefault("deadline_s", MAX_DEADLINE_S)
-    choose = SelectDemos(train=pack(given.pop("train")), **given, derives_deadline=derives_deadline, options=options)
+    choose = SelectDemos(
+        train=pack(given.pop("train")), **given, derives_deadline=derives_deadline, options=options, warnings=warnings
+    )
     return mesh.stream(mesh.me.node_id, choose, timeout_s=deadline_s + REQUEST_TIMEOUT_S)
 
 
 async def _lines(steps: AsyncIterator[SelectionUpdate]) -> AsyncIterator[bytes]:
     try:
         async for step in steps:
+            if step.warning:
+                yield to_json({WARNINGS: [step.warning]}) + b"\n"
             if step.progress is not None:
                 yield to_json({"progress": plain(step.progress), "run": step.run}) + b"\n"
             if step.chosen is not None:

@@ -21,6 +21,7 @@ from starlette.requests import Request
 from starlette.responses import Response, StreamingResponse
 from starlette.routing import Route
 
+from meshnode.core.run_warnings import listen_for_warnings
 from meshnode.detached.api import RunHandle, RunStatus
 from meshnode.errors import InvalidInput, MeshError, UnknownMethod
 from meshnode.evaluation.options import DetachedOptions, EvaluationOptions
@@ -30,6 +31,7 @@ from meshnode.evaluation.stored_row import to_row, to_stored_row
 from meshnode.gateway.http.request_body import decode_body, read_body
 from meshnode.optimization.history import KIND as OPTIMIZATION
 from meshnode.optimization.results import OptimizationResult
+from meshnode.server.client_warnings import client_warnings
 from meshnode.server.node_protocol import ServedNode
 from meshnode.server.persistence_warning import persistence_warning
 from meshnode.server.responses import error_body, json_response, to_json
@@ -74,13 +76,14 @@ async def submit_run(request: Request) -> Response:
     """Read a submission and respond with its status."""
     node = node_of(request)
     body = LineBody(request.receive)
-    reading, work = asyncio.create_task(body.read()), asyncio.create_task(_upload(node, body))
-    try:
-        await asyncio.wait([reading, work], return_when=asyncio.FIRST_COMPLETED)
-    finally:
-        reading.cancel()
-        work.cancel()
-        await asyncio.wait([reading, work])
+    with listen_for_warnings(None, client_warnings(request.headers)):
+        reading, work = asyncio.create_task(body.read()), asyncio.create_task(_upload(node, body))
+        try:
+            await asyncio.wait([reading, work], return_when=asyncio.FIRST_COMPLETED)
+        finally:
+            reading.cancel()
+            work.cancel()
+            await asyncio.wait([reading, work])
     if work.cancelled():
         raise InvalidInput("the client disconnected during the submission")
     status = msgspec.structs.asdict(await work.result().progress())

@@ -3,7 +3,7 @@
 The request's first line holds the options, and each further line one example. The response is `{"progress": …}` lines,
 at most one per `PROGRESS_EVERY_S`, then `{"result": …}` or `{"error": {"code", "message"}}`. An error before the first
 line also sets the HTTP status. Backpressure keeps memory bounded for any input size, and a client disconnect cancels
-the evaluation.
+the evaluation. A line also has "warnings" if new ones have arisen; the result lists all of them.
 
 `Prefer: rows=streamed` sends rows as `{"row": …}` lines in input order instead of in the result, so neither side
 buffers them. `Prefer: keep=no` disables saving the run.
@@ -13,20 +13,24 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+from collections import deque
 from collections.abc import AsyncIterator
 from functools import cache
 from typing import Any, Required, get_args, get_origin, get_type_hints
 
 import msgspec
 import structlog
+from starlette.datastructures import Headers
 from starlette.types import Receive, Scope, Send
 
 from meshnode.core.decode_errors import UNDECODABLE
+from meshnode.core.run_warnings import WARNINGS, listen_for_warnings
 from meshnode.core.spill_buffer import SpillBuffer
 from meshnode.core.text.json_text import from_json
 from meshnode.errors import BudgetUsedUp, InvalidInput, MeshError, TooLarge, Unreachable
 from meshnode.evaluation.options import EvaluationOptions
 from meshnode.evaluation.results import Row, row_with_its_run
+from meshnode.server.client_warnings import client_warnings
 from meshnode.server.node_protocol import ServedNode
 from meshnode.server.responses import error_body, status_of, to_json
 from meshnode.storage import default_url
@@ -63,12 +67,11 @@ class EvaluateEndpoint:
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Run the evaluation until it finishes or the client disconnects."""
-        preferences = _preferences(scope)
         body = LineBody(receive)
         reply = _Reply(send)
         loop = asyncio.get_running_loop()
         reading = loop.create_task(body.read(), name="evaluate-read")
-        work = loop.create_task(self._evaluate(body, reply, preferences), name="evaluate")
+        work = loop.create_task(self._evaluate(body, reply, scope), name="evaluate")
         progress = loop.create_task(reply.report(), name="evaluate-progress")
         tasks = [reading, work, progress]
         is_shutdown = False
@@ -91,7 +94,8 @@ class EvaluateEndpoint:
                 async with asyncio.timeout(FINAL_WRITE_TIMEOUT_S):  # a stalled client must not delay shutdown
                     await reply.finish(status_of(error), error_body(error.code, str(error)))
 
-    async def _evaluate(self, body: LineBody, reply: _Reply, preferences: frozenset[str]) -> tuple[int, dict[str, Any]]:
+    async def _evaluate(self, body: LineBody, reply: _Reply, scope: Scope) -> tuple[int, dict[str, Any]]:
+        preferences = _preferences(scope)
         streamed = "rows=streamed" in preferences
         try:
             options = decode_options(await anext(body.lines(), b""), Options)
@@ -102,7 +106,8 @@ class EvaluateEndpoint:
             if streamed:
                 options |= {"keep_results": False, "on_row": reply.row}
             program, examples = options.pop("program"), read_examples(body, reply)
-            result = await self._node.evaluate(program, examples, on_progress=reply.note, **options)
+            with listen_for_warnings(reply.warn, client_warnings(Headers(scope=scope))):
+                result = await self._node.evaluate(program, examples, on_progress=reply.note, **options)
         except MeshError as error:
             failure = error_body(error.code, str(error))
             if isinstance(error, BudgetUsedUp) and error.run_id:
@@ -170,7 +175,9 @@ class _Reply:
         self._send = send
         self._started = False
         self._lock = asyncio.Lock()
+        self._loop = asyncio.get_running_loop()
         self._latest: Any = None
+        self._warnings: deque[str] = deque()
         self._noted = asyncio.Event()
         self._rows = SpillBuffer[bytes](bytes, bytes)  # lines; all rows behind a slow one arrive at once
         self._unsent_bytes = 0
@@ -181,6 +188,11 @@ class _Reply:
         """Keep the latest progress; older ones not yet sent are dropped."""
         self._latest = progress
         self._noted.set()
+
+    def warn(self, text: str) -> None:
+        """Queue a warning for sending, from any thread."""
+        self._warnings.append(text)
+        self._loop.call_soon_threadsafe(self._noted.set)
 
     def row(self, row: Row) -> None:
         """Queue a row for sending."""
@@ -226,6 +238,8 @@ class _Reply:
                 if len(body) > BEHIND_BYTES:
                     await self._send({"type": "http.response.body", "body": bytes(body), "more_body": True})
                     body.clear()
+            while self._warnings:
+                value.setdefault(WARNINGS, []).append(self._warnings.popleft())
             body += to_json(value) + b"\n"
             await self._send({"type": "http.response.body", "body": bytes(body), "more_body": more})
             if self._unsent_bytes <= BEHIND_BYTES:

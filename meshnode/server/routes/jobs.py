@@ -25,9 +25,11 @@ from starlette.routing import Route
 from starlette.types import Send
 
 from meshnode.core.decode_errors import UNDECODABLE
+from meshnode.core.run_warnings import listen_for_warnings
 from meshnode.errors import InvalidInput, MeshError, TooLarge
 from meshnode.gateway.http.request_body import BODY_SILENCE_S, parse_body
 from meshnode.jobs.request import JobRequest
+from meshnode.server.client_warnings import client_warnings
 from meshnode.server.responses import json_response
 from meshnode.server.routes import node_of
 
@@ -41,7 +43,9 @@ _DOWNLOAD = {"Content-Disposition": "attachment", "X-Content-Type-Options": "nos
 
 async def submit_job(request: Request) -> Response:
     """Submit a job with its files."""
-    return json_response(await (await node_of(request).jobs.submit_stream(*await read_job(request))).progress(), 202)
+    with listen_for_warnings(None, client_warnings(request.headers)):
+        handle = await node_of(request).jobs.submit_stream(*await read_job(request))
+    return json_response(await handle.progress(), 202)
 
 
 async def read_job(request: Request) -> tuple[JobRequest, AsyncIterator[bytes]]:

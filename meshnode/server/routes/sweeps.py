@@ -10,9 +10,11 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from consensus.machines.runs import ACTIVE
+from meshnode.core.run_warnings import listen_for_warnings
 from meshnode.errors import MeshTimeout, UnknownMethod
 from meshnode.gateway.http.request_body import decode_body, read_body
 from meshnode.jobs.sweeps.table import CSV_FILE
+from meshnode.server.client_warnings import client_warnings
 from meshnode.server.responses import json_response
 from meshnode.server.routes import node_of
 from meshnode.server.routes.jobs import read_job
@@ -27,7 +29,9 @@ class _ResumeBody(msgspec.Struct, forbid_unknown_fields=True):
 
 async def submit_sweep(request: Request) -> Response:
     """Submit a sweep with its files."""
-    return json_response(await (await node_of(request).jobs.sweep_stream(*await read_job(request))).progress(), 202)
+    with listen_for_warnings(None, client_warnings(request.headers)):
+        handle = await node_of(request).jobs.sweep_stream(*await read_job(request))
+    return json_response(await handle.progress(), 202)
 
 
 async def get_table(request: Request) -> Response:
