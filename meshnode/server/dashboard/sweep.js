@@ -20,7 +20,7 @@ function drawSweep(sweep, current) {
   const headings = [...sweep.names, "status", "score", "score from", "cost", "time", "host", "run"];
   $("sweep").hidden = false;
   setText($("sweep-title"), `Sweep ${sweep.name || sweep.run}`);
-  drawWarnings($("sweep-warnings"), current ? [] : [...new Set(sweep.members.flatMap((one) => one.warnings))]);
+  drawWarnings($("sweep-warnings"), current !== sweep.run ? [] : [...new Set(sweep.members.flatMap((one) => one.warnings))]);
   setText($("sweep-note"), `${sweep.status}${sweep.reason ? `: ${sweep.reason}` : ""} · spent ${usd(sweep.spent_usd)}${sweep.unconfirmed_usd ? ` (plus ${usd(sweep.unconfirmed_usd)} unconfirmed)` : ""}${sweep.budget ? ` of ${usd(sweep.budget)}` : ""}`);
   $("sweep-names").replaceChildren(...headings.map((name) => make("th", { scope: "col" }, name)));
   sync($("sweep-rows"), sweep.members, (one) => `${one.run} ${headings.length}`,
