@@ -162,11 +162,27 @@ _RULED_OUT = re.compile(
     rf"{_CAPITAL}{_CLOSE}"
     rf"|(?<!\w){_KIND}?{_OPEN}[A-Z]{_CLOSE} (?:is|would be) (?:wrong|incorrect|false|not (?:correct|right|the answer))"
 )
-#: An explicit answer. It has no letter if it rejects all options or names several.
+_CONJUNCTION = r"(?i:and/or|and|or|und|oder|et|ou|as well as)(?: (?:also|maybe|possibly|perhaps))? "
+_SEPARATOR = rf"(?:,? \(?{_CONJUNCTION}| ?[,;/&+|\u3001\uff0c和或] *){_KIND}?{_OPEN}"
+#: An option's text. A verb would make it a remark about that option.
+_OPTION_TEXT = r"(?:(?!(?:is|are|was|does|has)\b)\w{2,}\b ?){1,4}"
+_WITH_TEXT = rf"[A-Z](?:[).]\** {_OPTION_TEXT}|\** \({_OPTION_TEXT}\))"
+#: A list ends its clause, unlike the letters in "B, T cells", "B, E. coli" and "B; A, C and D are wrong".
+_LIST_END = (
+    rf"(?!{_SEPARATOR}[A-HJ-Z]{_END})(?= ?(?:[,;:!?\n\u3002]|$)|\.(?!\w| [a-z])| [-(]"
+    r"| (?:because|since|as|both|depending|(?:is|are) (?:both |all |the )?(?:correct|right|true|valid))\b)"
+)
+_LIST = re.compile(
+    rf"(?<![A-Za-z\d])(?:[A-Z](?:(?:{_CLOSE}{_SEPARATOR}| |\) ?\()[A-Z]){{1,25}}"
+    rf"|[a-z](?:{_CLOSE}{_SEPARATOR}[a-z]){{1,25}}"
+    rf"|{_WITH_TEXT}(?:{_CLOSE}{_SEPARATOR}{_WITH_TEXT}){{1,25}}){_CLOSE}{_LIST_END}"
+    rf"|(?<![A-Za-z\d])[A-Z]{_CLOSE}(?: or |/){_OPEN}[B-HJ-Z]{_CLOSE}[ .]"
+)
+#: An explicit answer. It has no letter if it rejects all options.
 _STATED = re.compile(
     r"(?i:\b(?:answer|antwort|r[ée]ponse|(?:correct|best|right) (?:option|choice))\b[*_\"]*"
     r"(?:\s+(?:is|ist|est|would be|must be|should be|-))?|答案[是为]?|答えは)"
-    rf"[\s:=*]*{_KIND}?{_OPEN}(?:(?i:none|neither)\b|[A-Z]{_CLOSE}(?: or | and |/){_OPEN}[A-Z]{_CLOSE}\s*(?:[.!\n]|$)"
+    rf"[\s:=*]*{_KIND}?{_OPEN}(?:(?i:none|neither)\b"
     rf"|({_CAPITAL}|[a-z](?=[)\]*$]|\s*(?:[,!\n]|\.(?!\w)|$))))"
 )
 _CHOSEN = (
@@ -183,14 +199,22 @@ _CHOSEN = (
 
 
 def choice_of(value: Any) -> str | None:
-    """Extract the chosen letter (in upper case) or digit, or return None."""
+    """Extract the chosen letter (in upper case) or digit, or return None. Several letters are no choice."""
     text = _conclusion(value).strip()
     if alone := _ALONE.fullmatch(text):
         return alone[1].upper()
     text = _RULED_OUT.sub("~", text)
     for pattern in (_STATED, *_CHOSEN):
-        if found := pattern.findall(text):
-            return str(found[-1]).upper() or None
+        if found := list(pattern.finditer(text)):
+            return _single_letter(found[-1])
     # "I think it is B, because …": a lone capital that is not an English word.
-    letters = set(re.findall(rf"(?<![A-Za-z\d'])([B-HJ-Z]){_END}", text))
-    return letters.pop() if len(letters) == 1 else None
+    found = list(re.finditer(rf"(?<![A-Za-z\d'])([B-HJ-Z]){_END}", text))
+    return _single_letter(found[-1]) if len({one[1] for one in found}) == 1 else None
+
+
+def _single_letter(found: re.Match[str]) -> str | None:
+    """Return a match's letter, unless it is in a list of different options, such as "A, B" or "(A) or (C)"."""
+    for listed in _LIST.finditer(found.string):
+        if listed.start() <= found.start(1) < listed.end() and set(re.findall("[A-Za-z]", listed[0])) != {found[1]}:
+            return None
+    return found[1].upper() if found[1] else None

@@ -361,6 +361,48 @@ def test_choices_as_chat_models_write_them(response: str, expected: str | None) 
 
 
 @pytest.mark.parametrize(
+    "frame", ["ANSWER: {}", "The answer is {}, since both fit.", "{}. Done.", "I choose {} because", r"\boxed{{{}}}"]
+)
+def test_several_choices_are_no_choice(frame: str) -> None:
+    lists = "A, B|A,B|A and B|A or B|A/B|A / B|A & B|A; B|A+B|A B|A, B, and C"
+    lists += "|A and/or B|A or maybe B|A (or B)|a, b|(A), (C)|(A) (C)"
+    wordy = "**A** and **C**|option A or option B|(A) Paris and (C) Rome|A (Paris), C (Rome)|A. Paris, C. Rome|A\u3001B"
+    assert [text for text in f"{lists}|{wordy}".split("|") if choice_of(frame.format(text))] == []
+
+
+@pytest.mark.parametrize(
+    "rest",
+    [
+        ", because A and C fail.",
+        ", a mammal",
+        ", A mammal",
+        ", I think",
+        " and I'm sure",
+        ", E. coli",
+        ", T cells",
+        ", X-ray",
+        ", J.K. Rowling",
+        ", C++",
+        ", i.e. Paris",
+        ", not A.",
+        ", A is a distractor.",
+        "; A and C are wrong.",
+        "; A, C, and D are wrong.",
+        ". A and C",
+        ") A and C",
+        ") Both A and C.",
+        ") Both (A) and (C)",
+        ") C",
+        ", B.",
+        ") Paris, (C) is too far.",
+        "\nA, C: too far.",
+    ],
+)
+def test_other_letters_after_the_choice_do_not_undo_it(rest: str) -> None:
+    assert choice_of(f"ANSWER: B{rest}") == "B"
+
+
+@pytest.mark.parametrize(
     ("right", "response", "same"),
     [
         ("Rome", "\u201cRome\u201d", True),
