@@ -2,19 +2,16 @@
 
 from __future__ import annotations
 
-import csv
 import html
-import io
 from collections.abc import Iterable
 from importlib import import_module
 from typing import Any
 
+from meshnode.core.text.csv_text import csv_line
 from meshnode.core.text.json_text import from_json, to_json
 from meshnode.errors import InvalidInput
 
 SHOWN = 200  # characters of a cell in a notebook
-#: Spreadsheets execute cells with these prefixes as formulas.
-FORMULA = ("=", "+", "-", "@", "\t", "\r")
 
 
 def plain(value: Any) -> Any:
@@ -33,24 +30,6 @@ def metric_columns(row: Any) -> dict[str, Any]:
     """Return the optional columns that every table of rows has: `score.NAME`, `feedback` and `truncated`."""
     optional = {name: value for name in ("feedback", "truncated") if (value := getattr(row, name))}
     return {f"score.{name}": score for name, score in row.scores.items()} | optional
-
-
-def cell_text(value: Any) -> str | None:
-    """Format a JSON value for a text column: a string as it is, and anything else as JSON."""
-    if value is None:
-        return None
-    return (value.encode(errors="backslashreplace") if isinstance(value, str) else to_json(value)).decode()
-
-
-def csv_cell(value: Any) -> str:
-    """Format a CSV cell. Text that a spreadsheet would execute gets an apostrophe, its text marker; numbers do not."""
-    text = cell_text(value) or ""
-    if text.startswith(FORMULA):
-        try:
-            float(text)
-        except ValueError:
-            return f"'{text}"
-    return text
 
 
 def error_line(row: Any) -> str | None:
@@ -91,22 +70,17 @@ class CsvLines:
 
     def __init__(self) -> None:
         self._names: list[str] | None = None
-        self._buffer = io.StringIO()
-        self._writer = csv.writer(self._buffer, lineterminator="\r\n")
 
     def line(self, row: Any) -> str:
         """Format a row, preceded by the header on the first call."""
         data = columns_of(row)
+        header = ""
         if self._names is None:
             self._names = list(data)
-            self._writer.writerow([*self._names, "more"])
+            header = csv_line([*self._names, "more"])
         more = {name: value for name, value in data.items() if name not in self._names}
         values = [*map(data.get, self._names), more or None]
-        self._writer.writerow(value if isinstance(value, int | float) else csv_cell(value) for value in values)
-        written = self._buffer.getvalue()
-        self._buffer.seek(0)
-        self._buffer.truncate()
-        return written
+        return header + csv_line(str(value) if isinstance(value, int | float) else value for value in values)
 
 
 def html_table(title: str, rows: Iterable[Any]) -> str:

@@ -5,7 +5,6 @@ Rows are spooled to disk, because the columns and their types are known only aft
 
 from __future__ import annotations
 
-import csv
 import tempfile
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, suppress
@@ -16,10 +15,11 @@ from typing import Any
 
 from meshnode.cli.common.output_files import OutputFile, publish
 from meshnode.core.host.atomic_files import is_stream
+from meshnode.core.text.csv_text import cell_text, csv_line
 from meshnode.core.text.json_text import from_json, to_json
 from meshnode.errors import ConfigError
 from meshnode.evaluation.results import Row
-from meshnode.evaluation.table_export import cell_text, csv_cell, error_line, metric_columns, plain
+from meshnode.evaluation.table_export import error_line, metric_columns, plain
 
 BATCH_ROWS = 5_000
 INPUT, OUTPUT, RUN = "input", "prediction", "run"
@@ -102,10 +102,9 @@ class TableOutput:
             self.file.write(to_json(record).decode() + "\n")
 
     def _write_csv(self) -> None:
-        writer, inputs = csv.writer(self.file), self._fields[INPUT]
-        writer.writerow(name if name in inputs else csv_cell(name) for name in self._columns())
+        self.file.write(csv_line(self._columns()))
         for record in self._records():
-            writer.writerow(cell_text(value) if name in inputs else csv_cell(value) for name, value in record.items())
+            self.file.write(csv_line(record.values()))
 
     def _write_parquet(self) -> None:
         import pyarrow  # type: ignore[import-untyped] # no stubs

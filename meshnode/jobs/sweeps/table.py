@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-import csv
 import hashlib
-import io
 from pathlib import Path
 
 import msgspec
 
 from consensus.machines.runs import Status
-from meshnode.evaluation.table_export import csv_cell
+from meshnode.core.text.csv_text import csv_line
 from meshnode.jobs.files import save_files
 from meshnode.jobs.reader import ResultFile
 from meshnode.jobs.sweeps.grid import folder_names
@@ -62,11 +60,9 @@ class SweepStatus(msgspec.Struct, frozen=True, kw_only=True):
 
     def to_csv(self) -> str:
         """Return the table as CSV. A cell that a spreadsheet would execute starts with an apostrophe."""
-        writer = csv.writer(text := io.StringIO())
-        writer.writerow([*(f"each.{name}" if name in _COLUMNS else name for name in self.names), *_COLUMNS])
-        for one in self.members:
-            writer.writerow(map(csv_cell, (*map(one.values.get, self.names), *(getattr(one, key) for key in _COLUMNS))))
-        return text.getvalue()
+        header = [*(f"each.{name}" if name in _COLUMNS else name for name in self.names), *_COLUMNS]
+        rows = ([*map(one.values.get, self.names), *(getattr(one, key) for key in _COLUMNS)] for one in self.members)
+        return "".join(map(csv_line, (header, *rows)))
 
     def save(self, folder: Path) -> Path:
         """Write `sweep.csv` into a folder. An older one is renamed."""

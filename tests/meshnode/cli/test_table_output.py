@@ -24,9 +24,9 @@ def test_no_column_overwrites_another(tmp_path):
     assert json.loads(path.read_text()) == {"answer": "a", "score": 5, "prediction.answer": "b", "run.score": 1.0}
 
 
-def test_csv_preserves_inputs_and_escapes_predicted_formulas(tmp_path):
+def test_csv_escapes_formulas_and_includes_late_columns(tmp_path):
     pairs = [({"text": "- fine"}, {"label": "=1+1"}), ({"text": "a,b"}, {"label": "-5", "late": [0]})]
-    assert write(tmp_path / "out.csv", pairs).read_text() == 'text,label,late\n- fine,\'=1+1,\n"a,b",-5,[0]\n'
+    assert write(tmp_path / "out.csv", pairs).read_text() == "text,label,late\n'- fine,'=1+1,\n\"a,b\",-5,[0]\n"
 
 
 def test_parquet_types_cover_all_batches(tmp_path, monkeypatch):

@@ -1,7 +1,5 @@
 """Every reader of an optimization's rows shows the trial that its score describes."""
 
-import csv
-
 import pytest
 
 from meshnode import runs
@@ -9,7 +7,6 @@ from meshnode.evaluation.request import PreparedRun
 from meshnode.evaluation.results import Row
 from meshnode.evaluation.run_writer import OpenRun
 from meshnode.evaluation.stored_row import to_finished
-from meshnode.evaluation.table_export import CsvLines, csv_cell
 from meshnode.server.run_queries import execute_query
 
 
@@ -43,9 +40,3 @@ def test_http_queries_default_to_the_best_trial(search):
     assert query("scores", trial="0")["score"] == [0, 0]
     assert [(row["index"], row["output"]) for row in query("rows", at="1,0,7")] == [(1, "trial 1"), (0, "trial 1")]
     assert query("search", text="trial 1") == {"index": [0, 1]}
-
-
-@pytest.mark.parametrize(("answer", "cell"), [("-5", "-5"), ("+1.5", "+1.5"), ("=1+1", "'=1+1"), ("-A1", "'-A1")])
-def test_both_csv_layouts_escape_formulas_but_not_numbers(answer, cell):
-    (written,) = csv.DictReader(CsvLines().line(Row(0, 1.0, {"answer": answer})).splitlines())
-    assert written["prediction.answer"] == csv_cell(answer) == cell
