@@ -67,6 +67,7 @@ def report(result: dict[str, Any], out: Path | None, *, as_json: bool) -> None:
 def held_out_pairs(held_out: dict[str, Any] | None, best: int, base: str = "the base's {:.2f}") -> dict[str, object]:
     """Return the held-out score and the improvement over the base, for `print_pairs`."""
     from meshnode.cli.runs.rows import format_interval
+    from meshnode.optimization.held_out import why_worse
 
     if held_out is None:
         return {"improvement": "not established without a held-out score; give --test FILE" if best else NO_GAIN}
@@ -74,7 +75,8 @@ def held_out_pairs(held_out: dict[str, Any] | None, best: int, base: str = "the 
     details.append(f"{held_out['examples']} test examples")
     details += [f"{held_out[name]} {name}" for name in ("failed", "cached") if held_out.get(name)]
     low, high = held_out["difference_interval"]
-    verdict = "established" if held_out["established"] else "worse than the base" if high < 0 else "not established"
+    is_worse = why_worse({"held_out": held_out}) is not None
+    verdict = "established" if held_out["established"] else "worse than the base" if is_worse else "not established"
     difference = f"{held_out['difference']:+.2f} over {base.format(held_out['base_score'])}"
     return {
         "held-out score": f"{held_out['score']:.2f} ({'; '.join(details)})",
