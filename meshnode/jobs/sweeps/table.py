@@ -62,7 +62,7 @@ class SweepStatus(msgspec.Struct, frozen=True, kw_only=True):
         """Return the table as CSV. A cell that a spreadsheet would execute starts with an apostrophe."""
         header = [*(f"each.{name}" if name in _COLUMNS else name for name in self.names), *_COLUMNS]
         rows = ([*map(one.values.get, self.names), *(getattr(one, key) for key in _COLUMNS)] for one in self.members)
-        return "".join(map(csv_line, (header, *rows)))
+        return csv_line(header) + "".join(map(csv_line, rows))
 
     def save(self, folder: Path) -> Path:
         """Write `sweep.csv` into a folder. An older one is renamed."""
