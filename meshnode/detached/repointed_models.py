@@ -8,18 +8,20 @@ from consensus.machines.runs import RunRecord
 from meshnode.detached.messages import ExchangeDecision
 from meshnode.mesh import Mesh
 from meshnode.models.routing.advertisements import GetOffers
+from meshnode.models.routing.upstream_identity import servers_behind
 
 #: By model, those of its endpoints, which are the ones in cache keys.
 Fingerprints = dict[str, list[str]]
 
 
-async def fingerprints_at(mesh: Mesh, node: str) -> Fingerprints:
-    """Return the fingerprints of the models that a member knows."""
+async def fingerprints_at(mesh: Mesh, node: str, *, with_pools: bool = True) -> Fingerprints:
+    """Return the fingerprints of the models that a member knows. with_pools: also of each server in a pool."""
     found: dict[str, set[str]] = {}
     for one in await mesh.request(node, GetOffers()):
         for offer in one.offers:
             if offer.upstream and offer.state != "gone":
-                found.setdefault(offer.model, set()).add(offer.upstream.hex())
+                own = await servers_behind(mesh, one.node_id, offer) if with_pools else {offer.upstream.hex()}
+                found.setdefault(offer.model, set()).update(own)
     return {model: sorted(each) for model, each in found.items()}
 
 

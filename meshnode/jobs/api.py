@@ -54,7 +54,7 @@ from meshnode.jobs.recovery import maintain_folders
 from meshnode.jobs.replay.notes import choice_pages
 from meshnode.jobs.replay.shared_attempt import decision_parts
 from meshnode.jobs.request import DROPPED_BUDGET, JobOptions, JobRequest, Package, package
-from meshnode.jobs.reuse import FOLDER_SETTING, SERVERS_SETTING, Reuse, exported_servers, newest_here, why_no_match
+from meshnode.jobs.reuse import FOLDER_SETTING, SERVERS_SETTING, Reuse, exported_servers, newest_here, replay_warning
 from meshnode.jobs.sweeps import grid
 from meshnode.jobs.sweeps.handle import SweepHandle
 from meshnode.jobs.sweeps.reports import serve_reports
@@ -422,7 +422,7 @@ class Jobs:
         settings: dict[str, Any] = {}
         with suppress(InvalidInput):  # a job that other hosts store has exported nothing
             settings = (await self._detached.store.call(lambda store: store.load_run(job.run_id))).settings
-        return await why_no_match(job, settings.get(SERVERS_SETTING, "").split(), self._site().models, variables)
+        return await replay_warning(job, settings.get(SERVERS_SETTING, "").split(), self._site().models, variables)
 
     async def _find(self, name: str, folder: str = "") -> JobReader:
         """Return the job with an id, or the newest with a name or "last": in the mesh, or run on this machine."""

@@ -12,6 +12,7 @@ from meshnode.core.config.vendors import VENDORS
 from meshnode.core.text.redaction import hide_in_text
 from meshnode.jobs.parts import KIND
 from meshnode.jobs.reader import JobReader
+from meshnode.jobs.replay.replaced_servers import ReplacedServers
 from meshnode.jobs.replay.rows import RowCodec
 from meshnode.jobs.replay.same_servers import base_of, is_served_at, own_base, upstreams_in_mesh
 from meshnode.models.routing.advertisements import fingerprint
@@ -25,7 +26,7 @@ SAMPLED_ROWS = 32
 
 
 class Reuse(msgspec.Struct, frozen=True):
-    """The run that `--reuse` means. warning: why its responses would not be replayed."""
+    """The run that `--reuse` means. warning: why its responses would not be replayed or may be outdated."""
 
     run: str
     command: str
@@ -51,8 +52,10 @@ def newest_here(name: str, user: str, folder: str, in_mesh: Collection[str], sto
     return next((one for one in runs if store.load_finished(one.run_id, limit=1)), None)
 
 
-async def why_no_match(job: JobReader, exported: Collection[str], models: Models, variables: Mapping[str, str]) -> str:
-    """Return why a run's first responses would not be replayed, or an empty string.
+async def replay_warning(
+    job: JobReader, exported: Collection[str], models: Models, variables: Mapping[str, str]
+) -> str:
+    """Return why a run's first responses would not be replayed or may be outdated, or an empty string.
 
     exported: its `SERVERS_SETTING`. Its script names any other server itself. variables: those of the new run.
     """
@@ -67,6 +70,10 @@ async def why_no_match(job: JobReader, exported: Collection[str], models: Models
     for model, before, upstreams in sorted(found):
         if model and (problem := await _change(model, before, upstreams, own_base(model, variables), exported, models)):
             return f"the responses of run {job.run_id} will be paid for again: those for {model} {problem}"
+    replaced = ReplacedServers(models)
+    for _, one in recorded:
+        if warning := await replaced.describe(one.fingerprints):
+            return warning
     return ""
 
 

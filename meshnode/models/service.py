@@ -260,6 +260,10 @@ class Models:
             model = await self._look_for(model)
         return await self._upstreams.names(model)
 
+    async def server_fingerprints(self, model: str) -> set[str]:
+        """Return the fingerprints of the servers that offer a model now, without waiting for any."""
+        return await self._upstreams.servers(self.offered_name(model))
+
     def _is_known(self, model: str) -> bool:
         return model in self._endpoints or bool(self._peers.of(model))
 

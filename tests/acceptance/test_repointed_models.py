@@ -4,6 +4,7 @@ import json
 
 import pytest
 
+from meshnode import runs
 from meshnode.cli.connection.http_client import post
 from meshnode.core.runtime.loop_thread import LoopThread
 from meshnode.testing import Cluster
@@ -105,6 +106,8 @@ def test_a_connected_script_and_its_named_session_notice_a_reload_at_once(server
     import dspy
 
     monkeypatch.setattr(dspy, "cache", dspy.clients.Cache(False, True, None))
+    monkeypatch.setenv("OPENAI_BASE_URL", servers["old"])
+    monkeypatch.setenv("OPENAI_API_KEY", "none")
     (tmp_path / "repointed.py").write_text(APP)
     (file := tmp_path / "models.toml").write_text(f'[models.small]\nbase = "{servers["old"]}"\n')
     store, resumed = f"sqlite:///{tmp_path}/runs.db", []
@@ -120,4 +123,29 @@ def test_a_connected_script_and_its_named_session_notice_a_reload_at_once(server
             with mesh.session(run="monday", runs=store) as session, dspy.context(lm=lm):
                 assert program(question="a").answer == f"old {model} None"
                 resumed.append(session.resumed)
-    assert resumed == [0, 0, 1, 1]
+        assert resumed == [0, 0, 1, 1]
+
+        def rerun(run, lm):
+            with mesh.session(run=run, runs=store) as session, dspy.context(lm=lm):
+                program(question="a")
+            with runs.load(run, runs=store) as stored:
+                return session.resumed, " ".join(stored.warnings)
+
+        def serve(model, *names):
+            file.write_text(f"[models.{model}]\nbase = {json.dumps([servers[name] for name in names])}")
+            post(http_target(cluster, "node-1"), "/models/reload")
+            return rerun("tuesday", dspy.LM(f"mesh/{model}", model_type="chat"))
+
+        for model in ("small", "added-later"):
+            assert serve(model, "old") == (0, "")
+            assert serve(model, "old", "new") == (1, ""), "a further replica changes nothing"
+            count, warning = serve(model, "new")
+            assert count == 0
+            assert f"{model} is another model" in warning
+
+        def export(name):
+            monkeypatch.setenv("OPENAI_BASE_URL", servers[name])
+            return rerun("wednesday", dspy.LM("openai/own", api_key="none", model_type="chat"))
+
+        assert [export("old"), export("old")] == [(0, ""), (1, "")]
+        assert "replays the results of openai/own" in export("new")[1]

@@ -157,6 +157,7 @@ class ForwardScheduler:
         assert forward.reply is not None, "a reply must be stored before it is counted"
         if forward.observer is not None:
             forward.observer.add(*facts_of(forward.reply, self._nodes.names[node]))
+            forward.observer.warnings.update(dict.fromkeys(forward.reply.warnings))
             forward.observer.truncated += forward.reply.observed is not None and forward.reply.observed.truncated
             forward.observer.cached += forward.reply.observed is not None and forward.reply.observed.cached
         if not forward.outcome.done():

@@ -11,22 +11,28 @@ import hashlib
 import sys
 import threading
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any
 
 import dspy
 
-from meshnode.core.run_warnings import warn_of_outcome
+from meshnode.core.run_warnings import current_warnings, warn_of_outcome
 from meshnode.core.serialization import pack, unpack
 from meshnode.core.text.redaction import hide_in_text
-from meshnode.detached.repointed_models import Fingerprints, repointed
 from meshnode.errors import BudgetUsedUp
 from meshnode.evaluation.failures import budget_error_of
 from meshnode.evaluation.forward_rows import KIND
 from meshnode.evaluation.request import PreparedRun
 from meshnode.evaluation.run_writer import OpenRun
-from meshnode.integrations.dspy_provider import PREFIX
+from meshnode.integrations.dspy.replayed_models import (
+    GENERATION,
+    SERVERS,
+    MeshModels,
+    choose_salt,
+    replaced_since,
+    servers_of,
+)
 from meshnode.jobs.startup._meshnode_evaluations import EvaluationObserver
 from meshnode.programs.tasks.result import TaskError
 from meshnode.runs.score_history import ScoreRecorder
@@ -53,15 +59,16 @@ def _script_name() -> str | None:
 class ForwardJournal:
     """Stores the `forward` calls of one run. Thread-safe; call `close` when done.
 
-    models: the mesh's now. repointed: those that the stored forwards may have used, but are other models now. The
-    forwards then get other keys.
+    models: the mesh's now. If the stored forwards may have used one that is another model now, all get other keys.
+    warnings: those of the run.
 
     Raises InvalidInput if the run is of another kind, StorageError if the store can't be used.
     """
 
-    def __init__(self, run: str, runs: str | None = None, models: Fingerprints | None = None) -> None:
-        models = models or {}
-        prepared = PreparedRun(KIND, _script_name() or run, details={_MODELS: sorted(models.items()) or None})
+    def __init__(self, run: str, runs: str | None = None, models: MeshModels | None = None) -> None:
+        models = models or MeshModels({}, {})
+        self.warnings = current_warnings()
+        prepared = PreparedRun(KIND, _script_name() or run, details={_MODELS: sorted(models.servers.items()) or None})
         self._open_run = OpenRun(runs, prepared, run_id=check_run_id(run))
         self.run = run
         self._lock = threading.Lock()
@@ -74,12 +81,14 @@ class ForwardJournal:
         try:
             for finished in all_rows(self._open_run.store, run):
                 self._replies[finished.digest], self._next = finished.outcome, finished.index + 1
-            self.repointed = self._used(repointed(dict(self._open_run.run.settings.get(_MODELS, ())), models))
-            for model in self.repointed:
+            first = dict(self._open_run.run.settings.get(_MODELS, ()))
+            salt, replaced = choose_salt(first, map(unpack, self._replies.values()) if models.servers else (), models)
+            for model in replaced:
                 warn_of_outcome(
                     f"{model} is another model than when run {run} began, so its earlier results are not used"
                 )
-            self._salt = " ".join(one for model in self.repointed for one in models[model]).encode()
+            self._salt = salt.encode()
+            self._unsaved_generation = {GENERATION: [salt, models.servers]}
             store = self._open_run.resumed_from
             self._scores = ScoreRecorder(None if store is None else store.load_checkpoint(run))
         except BaseException as error:
@@ -95,21 +104,30 @@ class ForwardJournal:
             self._seen[key] += 1
         return hashlib.sha256(key + number.to_bytes(8, "big") + self._salt).digest()[:16]
 
-    def find(self, key: bytes) -> dict[str, Any] | None:
-        """Return the stored reply for a forward, or None."""
+    def find(self, key: bytes, lms: Iterable[Any] = ()) -> dict[str, Any] | None:
+        """Return the stored reply for a forward, or None. lms: the models that its program has now."""
         stored = self._replies.get(key)
         if stored is None:
             return None
         with self._lock:
             self.resumed += 1
-        return dict(unpack(stored))
+        reply = dict(unpack(stored))
+        for model in replaced_since(reply, servers_of(lms)):
+            self.warnings.add(
+                f"run {self.run} replays the results of {model}, but the program now has another model or server; "
+                "if that answers differently, use a new run name",
+                is_outcome=True,
+            )
+        return reply
 
-    def keep(self, key: bytes, reply: Mapping[str, Any]) -> None:
+    def keep(self, key: bytes, reply: Mapping[str, Any], lms: Iterable[Any] = ()) -> None:
         """Store a reply durably, unless the key is already stored."""
         with self._lock:
             if key in self._replies:
                 return
-            data = self._replies[key] = pack(dict(reply), name="reply")
+            origin = {SERVERS: servers_of(lms), **self._unsaved_generation}
+            data = self._replies[key] = pack({**reply, **origin}, name="reply")
+            self._unsaved_generation = {}
             index, self._next = self._next, self._next + 1
             self._unsaved.append(Finished(index, key, 0.0, False, data))
             self._flush()
@@ -125,12 +143,6 @@ class ForwardJournal:
             self._flush()
             summary = {"forwards": self._next, "resumed": self.resumed, **self._scores.history.summary()}
             run.end("done" if done else "stopped", summary)
-
-    def _used(self, models: list[str]) -> list[str]:
-        """Return those that a stored forward may have called. One whose responses were cached names no model."""
-        usages = (unpack(reply)["usage"] for reply in self._replies.values()) if models else ()
-        names = {name for usage in usages for name in [model for model, _ in usage] or [""]}
-        return [model for model in models if "" in names or f"{PREFIX}{model}" in names]
 
     def _add_evaluation(self, report: bytes) -> None:
         with self._lock:

@@ -17,6 +17,7 @@ import time
 from collections import Counter
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
 from concurrent.futures import Future
+from contextlib import suppress
 from contextvars import copy_context
 from functools import partial
 from typing import Any, TypeVar
@@ -25,6 +26,7 @@ import dspy
 import structlog
 
 from meshnode.core.legacy_errors import names_bad_prediction
+from meshnode.core.run_warnings import active_warnings
 from meshnode.core.serialization import pack, unpack
 from meshnode.core.task_context import SESSION_SETTING, current_session
 from meshnode.core.text.suggestions import did_you_mean
@@ -119,7 +121,7 @@ class Link:
     def call(self, name: str, module: Any, base: type, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         """Run `module(*args, **kwargs)` on a node, or locally as a fallback."""
         prepared = self._prepare(name, module, args, kwargs, is_async=False)
-        key, reply = self._find_journaled(prepared)
+        key, reply = self._find_journaled(module, prepared)
         if reply is None and prepared is not None:
             reply = self.wait(self._request(name, *prepared))
         done = None if reply is None else self._read(name, module, reply)
@@ -132,7 +134,7 @@ class Link:
     async def acall(self, name: str, module: Any, base: type, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         """The async version of `call`."""
         prepared = self._prepare(name, module, args, kwargs, is_async=True)
-        key, reply = self._find_journaled(prepared)
+        key, reply = self._find_journaled(module, prepared)
         if reply is None and prepared is not None:
             reply = await asyncio.wrap_future(self._begin(self._request(name, *prepared)))
         done = None if reply is None else self._read(name, module, reply)
@@ -268,6 +270,8 @@ class Link:
         context, session = copy_context(), dspy.settings.get(SESSION_SETTING)
         if session is not None and current_session.get() is None:
             context.run(current_session.set, session)
+        if (journal := self.journal) is not None:
+            context.run(active_warnings.set, journal.warnings)
         return context.run(self._submit, work)
 
     def wait(self, work: Coroutine[Any, Any, T]) -> T:
@@ -329,12 +333,14 @@ class Link:
         """Return the models available to a locally built program."""
         return [*self._own_models(), *([dspy.settings.lm] if isinstance(dspy.settings.lm, dspy.LM) else [])]
 
-    def _find_journaled(self, prepared: tuple[bytes, bytes] | None) -> tuple[bytes | None, dict[str, Any] | None]:
+    def _find_journaled(
+        self, module: Any, prepared: tuple[bytes, bytes] | None
+    ) -> tuple[bytes | None, dict[str, Any] | None]:
         """Return the call's journal key and stored reply, if a session is open."""
         if prepared is None or self.journal is None:
             return None, None
         key = self.journal.occurrence(key_of(*prepared))
-        return key, self.journal.find(key)
+        return key, self.journal.find(key, self._models_if_known(module))
 
     def _read(self, name: str, module: Any, reply: Mapping[str, Any]) -> ForwardResult | None:
         """Decode a reply, or return None if the call must run locally.
@@ -353,9 +359,17 @@ class Link:
 
     def _endpoints(self, module: Any) -> set[str]:
         """Return the fingerprints of the endpoints that a local run would use."""
+        return set(map(failures.endpoint_fingerprint, self._models_of(module)))
+
+    def _models_if_known(self, module: Any) -> list[Any]:
+        with suppress(Exception):  # `@app.lm` may need a key or a package that only the nodes have
+            return self._models_of(module)
+        return []
+
+    def _models_of(self, module: Any) -> list[Any]:
         with self._model_here():
             models = [dspy.settings.lm, *(predictor.lm for predictor in named_predictors(module).values())]
-        return {failures.endpoint_fingerprint(lm) for lm in models if lm is not None}
+        return [lm for lm in models if lm is not None]
 
     def _near(self, name: str) -> Iterable[str]:
         builder = None if self._app is None else self._app.programs.get(name)
@@ -363,7 +377,7 @@ class Link:
 
     def _finish(self, module: Any, reply: Mapping[str, Any] | None, done: ForwardResult, key: bytes | None) -> Any:
         if key is not None and self.journal is not None and reply is not None and done.error is None:
-            self.journal.keep(key, reply)
+            self.journal.keep(key, reply, self._models_if_known(module))
         callback_events.replay(done.events, module, self._models or [])
         done.replay(module)
         if done.error is not None:

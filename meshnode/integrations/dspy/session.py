@@ -14,10 +14,11 @@ import dspy
 import structlog
 
 from meshnode.core.run_warnings import collect_warnings, warn, warn_of_outcome
-from meshnode.detached.repointed_models import Fingerprints, fingerprints_at
+from meshnode.detached.repointed_models import fingerprints_at
 from meshnode.errors import MeshError
 from meshnode.integrations.dspy.journal import ForwardJournal
 from meshnode.integrations.dspy.link import Link
+from meshnode.integrations.dspy.replayed_models import MeshModels
 from meshnode.integrations.dspy_metering import UNPRICED, why_unmetered
 from meshnode.integrations.dspy_provider import PREFIX, charging_to
 from meshnode.mesh import Mesh
@@ -115,9 +116,10 @@ def _warning_of_direct_models() -> Iterator[None]:
             warn(f"the budget did not cover {', '.join(unpriced)}: {UNPRICED}")
 
 
-async def _fingerprints(mesh: Mesh) -> Fingerprints:
+async def _fingerprints(mesh: Mesh) -> MeshModels:
     """Ask a node, since a client that has just joined may know no model yet."""
     for member in [one for one in mesh.members() if one.role == "node" and one.state == "alive"] or [mesh.me]:
         with suppress(MeshError):
-            return await fingerprints_at(mesh, member.node_id)
-    return {}
+            endpoints = await fingerprints_at(mesh, member.node_id, with_pools=False)
+            return MeshModels(endpoints, await fingerprints_at(mesh, member.node_id))
+    return MeshModels({}, {})

@@ -10,6 +10,7 @@ ollama_routes     stands in for a local Ollama
 worker_gateway    the same routes for a job's workers on other hosts
 attempt_gateway   the choice between replaying and sending a request
 matcher           finds the recorded response that a request may get
+replaced_servers  warns of a replayed response whose server is gone
 request_keys      the hashes of a request
 own_values        the folders, random codes and times that an attempt made up
 notes             the reports of the job's Python, and its recorded choices

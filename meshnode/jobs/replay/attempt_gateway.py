@@ -26,6 +26,7 @@ from meshnode.jobs.replay.journal import Journal
 from meshnode.jobs.replay.listener import Client, Listener
 from meshnode.jobs.replay.matcher import Matcher
 from meshnode.jobs.replay.named_servers import NamedCall
+from meshnode.jobs.replay.replaced_servers import ReplacedServers
 from meshnode.jobs.replay.request_keys import RequestKey
 from meshnode.jobs.replay.rows import RowCodec
 from meshnode.jobs.replay.same_servers import SameServers, own_base
@@ -105,7 +106,16 @@ class AttemptGateway:
         self.counts, self.hide = RequestCounts(), self._codec.hide
         own = variables.provider_variables
         same = SameServers(models, lambda model: own_base(model, own) if self._sender.is_own(model) else None)
-        self._matcher = Matcher(attempt, journal, self._codec, self.report, self._upstreams_of, same, claim_s=CLAIM_S)
+        self._matcher = Matcher(
+            attempt,
+            journal,
+            self._codec,
+            self.report,
+            self._upstreams_of,
+            same,
+            ReplacedServers(models),
+            claim_s=CLAIM_S,
+        )
 
     @property
     def waiting(self) -> str | None:
@@ -277,13 +287,13 @@ class AttemptGateway:
         outcome, error = result
         response = outcome if error is None and isinstance(outcome, Answer) else None
         seconds = time.monotonic() - began_s
-        upstreams = (
-            []
-            if isinstance(call, NamedCall) or response is None
-            else await self._matcher.upstreams_behind(call, response)
-        )
+        upstreams: list[str] = []
+        servers = None
+        if response is not None and not isinstance(call, NamedCall):
+            upstreams, in_mesh = await self._matcher.origin_of(call, response)
+            servers = None if self._sender.is_own(call.model) else in_mesh
         try:
-            index = await self._journal.append(self._codec.encode(key, upstreams, response, error, seconds))
+            index = await self._journal.append(self._codec.encode(key, upstreams, response, error, seconds, servers))
         except MeshError as problem:
             self._interruption.report(StorageError(f"cannot record a response: {problem}"))
             return

@@ -7,12 +7,14 @@ from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import suppress
 
 from channels.text import readable
+from meshnode.detached.repointed_models import Fingerprints
 from meshnode.errors import MeshError
 from meshnode.evaluation.stored_row import to_stored_row
 from meshnode.jobs.attempt import Attempt, ReplayReport
 from meshnode.jobs.replay import difference
 from meshnode.jobs.replay.journal import Journal
 from meshnode.jobs.replay.own_values import OwnValue
+from meshnode.jobs.replay.replaced_servers import ReplacedServers
 from meshnode.jobs.replay.request_keys import RequestKey
 from meshnode.jobs.replay.rows import RowCodec
 from meshnode.jobs.replay.same_servers import SameServers, base_of
@@ -40,6 +42,7 @@ class Matcher:
         report: ReplayReport,
         upstreams_of: Callable[[str], Awaitable[set[str]]],
         same_servers: SameServers,
+        replaced: ReplacedServers,
         *,
         claim_s: float,
     ) -> None:
@@ -50,6 +53,7 @@ class Matcher:
         self._report = report
         self._upstreams_of = upstreams_of
         self._same_servers = same_servers
+        self._replaced = replaced
         self._bases: set[str] | None = None  # those of a sample of the recorded responses
         self._sampling = asyncio.Lock()
         self._claim_s = claim_s
@@ -104,6 +108,8 @@ class Matcher:
                     report.replayed += 1
                     report.masked += is_masked
                     self.new_in_a_row = 0
+                if index < journal.first_new_index:
+                    await self._replaced.check(recording.fingerprints)
                 return recording.answer(body)
             self._recent.pop(key.raw + key.caller, None)
         return rejection
@@ -121,10 +127,11 @@ class Matcher:
             if len(self._recent) > MAX_RECENT:
                 del self._recent[next(iter(self._recent))]
 
-    async def upstreams_behind(self, call: Call, response: Answer) -> list[str]:
-        """Return the upstream models that may have given a new response. A group's endpoint names its member."""
+    async def origin_of(self, call: Call, response: Answer) -> tuple[list[str], Fingerprints]:
+        """Return the upstream models and servers behind a new response. A group's endpoint names its member."""
         member = response.endpoint.partition("/")[2] or call.model
-        return sorted(await self._upstreams_of(member) or await self._upstreams_of(call.model))
+        upstreams = sorted(await self._upstreams_of(member) or await self._upstreams_of(call.model))
+        return upstreams, await self._replaced.to_record(member)
 
     def _hashes(self, key: RequestKey) -> Iterator[bytes]:
         yield key.exact

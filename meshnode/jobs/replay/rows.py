@@ -3,7 +3,7 @@
     example      the request's JSON
     prediction   {"output": the generated text, "body", "events" or "base64": the response as it was sent}, and where
                  they apply, "content_type", "headers", "masked" (the request's own values), "server", "upstreams",
-                 "checksum" and "unusable"
+                 "fingerprints", "checksum" and "unusable"
     digest       a `RequestKey`
 
 Secrets are replaced by their names, and put back for replay. The checksum shows whether that restores the response.
@@ -27,6 +27,7 @@ from meshnode.account import Account
 from meshnode.core.serialization import pack, unpack
 from meshnode.core.sse import read_data
 from meshnode.core.text.redaction import hide_in_text
+from meshnode.detached.repointed_models import Fingerprints
 from meshnode.errors import MeshError
 from meshnode.evaluation.results import Row
 from meshnode.evaluation.stored_row import packed_values, to_finished
@@ -52,6 +53,7 @@ class Recording(NamedTuple):
     """A successful row. values: those that its request masked. content_type: empty for JSON and server-sent events.
 
     server: see `Client`. upstreams: the models that may have given the response, if known.
+    fingerprints: see `ReplacedServers`.
     """
 
     response: RecordedResponse
@@ -62,6 +64,7 @@ class Recording(NamedTuple):
     upstreams: Sequence[str]
     is_usable: bool
     headers: Mapping[str, str]
+    fingerprints: Fingerprints
 
     def answer(self, body: bytes) -> Answer:
         """Return the response for a client, with this body."""
@@ -93,6 +96,7 @@ class RowCodec:
         response: Answer | None,
         error: MeshError | None,
         seconds: float,
+        fingerprints: Fingerprints | None = None,
     ) -> Finished:
         """Return a row with index 0. response: read to its end; None if the request failed."""
         call = key.call
@@ -100,7 +104,13 @@ class RowCodec:
         if response is not None:
             values = [[self.hide(kind), self.hide(text)] for kind, text in key.values]
             headers = {name: self.hide(value) for name, value in response.headers.items() if _USAGE_HEADER.match(name)}
-            extras = {"masked": values, "headers": headers, "server": self.hide(key.server), "upstreams": upstreams}
+            extras = {
+                "masked": values,
+                "headers": headers,
+                "server": self.hide(key.server),
+                "upstreams": upstreams,
+                "fingerprints": fingerprints,
+            }
             prediction = self._prediction(call, response) | {name: value for name, value in extras.items() if value}
             if _has_placeholder(prediction):
                 prediction["checksum"] = crc32(response.body or b"")
@@ -141,7 +151,14 @@ class RowCodec:
         headers = {name: self._reveal(value) for name, value in field("headers", {}).items()}
         origin = field("server", ""), field("upstreams", ())
         return Recording(
-            response, field("content_type", ""), "events" in prediction, values, *origin, is_usable, headers
+            response,
+            field("content_type", ""),
+            "events" in prediction,
+            values,
+            *origin,
+            is_usable,
+            headers,
+            field("fingerprints", {}),
         )
 
     def _response(self, prediction: Mapping[str, Any]) -> RecordedResponse:

@@ -63,6 +63,25 @@ class GetUpstreamNames(Request[list[str]], array_like=True, frozen=True):
     model: str
 
 
+class GetPoolServers(Request[list[bytes]], array_like=True, frozen=True):
+    """Request for the fingerprints of the servers in a node's pool, which its offer combines into one."""
+
+    command: ClassVar[str] = "mesh.models.pool_servers"
+    channel: ClassVar[ChannelName] = "coordination"
+    reply: ClassVar[Any] = list[bytes]
+
+    model: str
+
+
+async def servers_behind(mesh: Mesh, node_id: str, offer: Offer) -> set[str]:
+    """Return the fingerprint of an offer and those of its pool's servers, so that a pool that grows still matches."""
+    found = [offer.upstream]
+    if offer.servers > 1:
+        with suppress(MeshError):  # a departing node, or one of an earlier release
+            found += await mesh.request(node_id, GetPoolServers(offer.model), timeout_s=REQUEST_TIMEOUT_S)
+    return {one.hex() for one in found if one}
+
+
 def upstream_of(name: str, settings: ModelSettings) -> Upstream:
     """Return the upstream of a configured endpoint."""
     host = urlsplit(settings.base or "https://api.openai.com").hostname or ""
@@ -98,6 +117,8 @@ class UpstreamDirectory:
         self._endpoints_of = endpoints_of
         self._known: dict[bytes, Upstream] = {}
         self._names: dict[bytes, list[str]] = {}
+        self._servers: dict[bytes, set[str]] = {}
+        mesh.serve(GetPoolServers, lambda request, _: self._local_servers(request.model))
         mesh.serve(GetUpstream, lambda request, _: self._of_local(request.model))
         mesh.serve(GetUpstreamNames, lambda request, _: self._local_names(request.model))
 
@@ -110,6 +131,23 @@ class UpstreamDirectory:
                 with suppress(MeshError):  # a departing node, or one of an earlier release
                     found.update(self._names.get(offer.upstream) or await self._fetch_names(endpoint.node_id, offer))
         return found
+
+    async def servers(self, model: str) -> set[str]:
+        """Return `servers_behind` all endpoints of a model. A group has none of its own."""
+        found: set[str] = set()
+        for endpoint in self._endpoints_of(model):
+            offer = endpoint.offer()
+            if offer.chooses:
+                continue
+            if offer.upstream not in self._servers:
+                if len(self._servers) >= MAX_CACHED:
+                    self._servers.clear()
+                self._servers[offer.upstream] = await servers_behind(self._mesh, endpoint.node_id, offer)
+            found |= self._servers[offer.upstream]
+        return found
+
+    def _local_servers(self, model: str) -> list[bytes]:
+        return [server.offer().upstream for server in getattr(self._local(model), "servers", ())]
 
     async def _fetch_names(self, node_id: str, offer: Offer) -> list[str]:
         names = await self._mesh.request(node_id, GetUpstreamNames(offer.model), timeout_s=REQUEST_TIMEOUT_S)

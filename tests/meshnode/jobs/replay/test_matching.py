@@ -5,6 +5,7 @@ from datetime import UTC, datetime
 
 import pytest
 
+from meshnode.core.run_warnings import collect_warnings
 from meshnode.jobs.replay import attempt_gateway
 from meshnode.jobs.replay.own_values import OwnValues
 from meshnode.jobs.replay.request_keys import RequestKey, essential_body
@@ -72,6 +73,28 @@ async def test_a_response_belongs_to_its_upstream_model(job: Job, nodes, model: 
         await until(lambda: not is_offered())
     assert [one.json["model"] for one in job.server.asked] == ["tiny", "huge"]
     assert f"tiny answered it, and {model} is now huge" in reports[1].difference
+
+
+@pytest.mark.parametrize("model", ["main", "group"])
+async def test_replay_warns_only_if_no_recorded_server_is_left(job: Job, nodes, model: str) -> None:
+    def is_offered() -> bool:
+        return bool({"main", "group"} & {offer.model for _, offer in job.node.models.offers()})
+
+    old = job.server.base
+    new = job.proxy.base
+    counts = []
+    for name, base in {"first": old, "other-node": old, "grown": [new, old], "replaced": new}.items():
+        await nodes.start(name, role="client", models={"main": {"base": base}, "group": {"any_of": ["main"]}})
+        await until(lambda: {"main", "group"} <= {offer.model for _, offer in job.node.models.offers()})
+        warnings = []
+        with collect_warnings(warnings.append):
+            async with job.attempt() as gateway:
+                await chat(gateway, model=model)
+        counts.append((gateway.report.replayed, len(warnings)))
+        await nodes.running.pop(name).stop()
+        await until(lambda: not is_offered())
+    assert counts == [(0, 0), (1, 0), (1, 0), (1, 1)]
+    assert "the model main now has another server" in warnings[0]
 
 
 async def test_the_report_shows_the_first_new_request_against_the_nearest_unused_one(job: Job) -> None:
