@@ -157,9 +157,6 @@ def _show_all_help(context: click.Context, _parameter: click.Parameter, is_given
 @click.version_option(__version__)
 def cli() -> None:
     """A peer-to-peer mesh that runs, evaluates and improves LM programs."""
-    from meshnode.cli.common.warning_output import reset_warnings
-
-    reset_warnings()
     if click.get_current_context().invoked_subcommand not in ("up", "join", "restart", "down", "start", "leave"):
         from meshnode.cli.setup.background import warn_of_other_builds
 

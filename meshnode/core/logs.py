@@ -268,7 +268,7 @@ class _ToStructlog(logging.Handler):
 
 
 def is_new_warning(warning: str) -> bool:
-    """Return True only the first time, so that the log and the command line of a process show a warning once."""
+    """Return True only the first time, so that a process logs a recurring problem once."""
     return next(_occurrences(warning)) == 0
 
 

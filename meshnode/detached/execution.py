@@ -20,6 +20,7 @@ from meshnode.detached.messages import LiveProgress
 from meshnode.detached.placement import can_run_code
 from meshnode.detached.shipment import SHIPS_CODE
 from meshnode.errors import InvalidInput
+from meshnode.evaluation.budget_check import BUDGET_CHECKED
 from meshnode.evaluation.dataset import Examples
 from meshnode.evaluation.results import EvaluationResult
 from meshnode.mesh import Mesh
@@ -99,7 +100,8 @@ async def execute(
     settings = (await writer.store.call(lambda store: store.load_run(run_id))).settings
     code = replace(msgspec.convert(settings[CODE], RunCode), run=run_id) if CODE in settings else None
     can_run_here = not options.pop(SHIPS_CODE, False) or can_run_code(mesh.me, options.get("tags", {}))
-    with closing(runs), run_context(code=code):
+    is_budget_unchecked = record.budget is not None and BUDGET_CHECKED not in settings
+    with closing(runs), run_context(code=code, is_budget_unchecked=is_budget_unchecked):
         result = await resume(Resumption(record, options, examples, runs, live, can_run_here))
     await writer.write(Delta(parts=[Part(inputs.RESULT, to_json(msgspec.to_builtins(result)))]))
 

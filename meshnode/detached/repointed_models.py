@@ -17,7 +17,7 @@ Fingerprints = dict[str, list[str]]
 async def fingerprints_at(mesh: Mesh, node: str, *, with_pools: bool = True) -> Fingerprints:
     """Return the fingerprints of the models that a member knows. with_pools: also of each server in a pool."""
     found: dict[str, set[str]] = {}
-    for one in await mesh.request(node, GetOffers()):
+    for one in await mesh.request(node, GetOffers(is_current=True)):
         for offer in one.offers:
             if offer.upstream and offer.state != "gone":
                 own = await servers_behind(mesh, one.node_id, offer) if with_pools else {offer.upstream.hex()}

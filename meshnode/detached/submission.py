@@ -31,6 +31,7 @@ from meshnode.detached.status import POLL_S
 from meshnode.detached.stored_status import first_status
 from meshnode.detached.transfer import write_copy
 from meshnode.errors import InvalidInput, MeshError, OutcomeUnknown, StorageError, Unreachable
+from meshnode.evaluation.budget_check import BUDGET_CHECKED
 from meshnode.evaluation.dataset import Examples
 from meshnode.evaluation.options import DetachedOptions, validated
 from meshnode.evaluation.pinning import PINNED
@@ -175,6 +176,8 @@ class Submitter:
     async def _store(self, submission: PreparedSubmission, more: dict[str, Any], parent: Parent | None) -> str:
         prepared, options = submission.run, submission.options
         webhook = webhook_part(more.pop("notify")) if "notify" in more else None
+        if submission.budget_usd is not None:
+            more[BUDGET_CHECKED] = True
         shipment = self._shipment
         if code := shipment.code if shipment else await deployed_code(self._mesh, prepared.program):
             more[CODE] = to_builtins(code)

@@ -45,7 +45,6 @@ class BatchedEvaluation:
         self.evaluated = 0
         self.running: dict[int, Progress] = {}  # by the batch's first index
         self.last: EvaluationResult | None = None
-        self.warnings: set[str] = set()
         self.on_change: list[Callable[[], None]] = []
         self._mesh, self._program, self._settings = mesh, program, settings
         self._warnings = current_warnings()  # the variants of a race are separate runs

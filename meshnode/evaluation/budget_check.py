@@ -16,9 +16,11 @@ from meshnode.evaluation.scheduler.eligible_nodes import can_run
 from meshnode.evaluation.scheduler.messages import RunTask
 from meshnode.mesh import Mesh
 from meshnode.programs.tasks.observation import TaskOptions
+from meshnode.programs.tasks.run_context import current_run
 
 log = structlog.get_logger("meshnode.evaluation")
 
+BUDGET_CHECKED = "budget_checked"  # the setting of a detached run that was submitted with a budget
 TIMEOUT_S = 30.0  # includes building the program, which the run then reuses
 
 
@@ -51,6 +53,11 @@ async def budget_gaps(mesh: Mesh, program: str, tags: Mapping[str, str]) -> list
     """Return a warning for each gap that a node of each release and app version finds. Never raises MeshError."""
     found = (str(gap) for one in await inspect_program(mesh, program, tags) for gap in one.get("gaps", ()))
     return [f"the budget cannot cover {gap}" for gap in dict.fromkeys(found)]
+
+
+def needs_budget_check(budget_usd: float | None) -> bool:
+    """Return whether a run is given a budget: by its request, or by the resume of a detached run that had none."""
+    return budget_usd is not None or current_run().is_budget_unchecked
 
 
 async def warn_of_budget_gaps(mesh: Mesh, program: str, tags: Mapping[str, str]) -> None:

@@ -13,7 +13,7 @@ import msgspec
 
 from channels.text import readable
 from meshnode.errors import InvalidInput
-from meshnode.evaluation.budget_check import warn_of_budget_gaps
+from meshnode.evaluation.budget_check import needs_budget_check, warn_of_budget_gaps
 from meshnode.evaluation.metrics.results import Metrics, as_list
 from meshnode.evaluation.options import EvaluateOptions, check_metrics, validated
 from meshnode.evaluation.pinning import PINNED, Pins, require_model
@@ -123,7 +123,7 @@ async def prepare(mesh: Mesh, program: str, request: EvaluationRequest, pins: Pi
     model = request.model or split_model(state)[1]
     if model and is_new:
         await require_model(mesh, model)
-    if pins and request.budget_usd is not None and not model and not request.predictions:
+    if pins and needs_budget_check(request.budget_usd) and not model and not request.predictions:
         await warn_of_budget_gaps(mesh, program, request.tags)
     identity = run_settings(request.metric, state) | ({} if request.model is None else {"model": request.model})
     return PreparedRun(KIND, program, identity, details, state)

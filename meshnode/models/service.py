@@ -260,8 +260,8 @@ class Models:
             model = await self._look_for(model)
         return await self._upstreams.names(model)
 
-    async def server_fingerprints(self, model: str) -> set[str]:
-        """Return the fingerprints of the servers that offer a model now, without waiting for any."""
+    async def server_fingerprints(self, model: str) -> dict[str, set[str]]:
+        """Return the fingerprints of the servers that offer a model or a group's members now, by model."""
         return await self._upstreams.servers(self.offered_name(model))
 
     def _is_known(self, model: str) -> bool:
@@ -565,7 +565,7 @@ class Models:
         advertiser = self.advertiser
         own = (
             self._own_offers()
-            if caller.peer == self._node_id
+            if request.is_current or caller.peer == self._node_id
             else [*advertiser.advertised.values(), *advertiser.left_with]
         )
         return [*self._peers.snapshot(request.nodes), NodeOffers(self._node_id, own)]

@@ -134,14 +134,13 @@ def test_a_connected_script_and_its_named_session_notice_a_reload_at_once(server
         def serve(model, *names):
             file.write_text(f"[models.{model}]\nbase = {json.dumps([servers[name] for name in names])}")
             post(http_target(cluster, "node-1"), "/models/reload")
-            return rerun("tuesday", dspy.LM(f"mesh/{model}", model_type="chat"))
+            count, warnings = rerun("tuesday", dspy.LM(f"mesh/{model}", model_type="chat"))
+            return count, f"{model} is another model" in warnings
 
         for model in ("small", "added-later"):
-            assert serve(model, "old") == (0, "")
-            assert serve(model, "old", "new") == (1, ""), "a further replica changes nothing"
-            count, warning = serve(model, "new")
-            assert count == 0
-            assert f"{model} is another model" in warning
+            assert serve(model, "old") == (0, False)
+            assert serve(model, "old", "new") == (1, False), "a further replica changes nothing"
+            assert serve(model, "new") == (0, True)
 
         def export(name):
             monkeypatch.setenv("OPENAI_BASE_URL", servers[name])

@@ -98,7 +98,7 @@ class CheckedDataset:
         In a terminal it comes first, so that the user can cancel. Otherwise it comes after the block.
         """
         if self.warning:
-            input_warnings.append(self.warning)
+            input_warnings().append(self.warning)
             if sys.stderr.isatty():
                 print_warning(self.warning)
         yield

@@ -3,27 +3,44 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import dataclass, field
 from typing import Any
+
+import click
 
 from meshnode.cli.common.output import print_status
 from meshnode.core.run_warnings import sanitized
 
-#: This command's own warnings about the data or files of the runs that it starts. Those runs store them.
-input_warnings: list[str] = []
-_shown: set[str] = set()
+
+@dataclass
+class _Command:
+    context: click.Context | None
+    shown: set[str] = field(default_factory=set)
+    about_input: list[str] = field(default_factory=list)
 
 
-def reset_warnings() -> None:
-    """Start a new command in this process."""
-    input_warnings.clear()
-    _shown.clear()
+_latest = _Command(None)
+
+
+def _command() -> _Command:
+    """Return the current command's state. Its threads have no context, so they get that of the latest command."""
+    global _latest
+    context = click.get_current_context(silent=True)
+    if context is not None and context.find_root() is not _latest.context:
+        _latest = _Command(context.find_root())
+    return _latest
+
+
+def input_warnings() -> list[str]:
+    """Return the list of this command's own warnings about data or files, which the runs that it starts store."""
+    return _command().about_input
 
 
 def mark_as_shown(text: str) -> bool:
     """Record that the user has seen a warning, and return whether it is new."""
     text = sanitized(text)
-    is_new = text not in _shown
-    _shown.add(text)
+    is_new = text not in _command().shown
+    _command().shown.add(text)
     return is_new
 
 
@@ -39,12 +56,12 @@ def print_warnings(report: Mapping[str, Any], label: str = "") -> None:
     from meshnode.evaluation.conditions import warnings_of
 
     for text in warnings_of(report):
-        if text not in _shown:
+        if text not in _command().shown:
             print_warning(f"{label}: {text}" if label else text)
 
 
 def warn_of_input(text: str) -> None:
     """Print a warning, and add it to `input_warnings`."""
-    if text and text not in input_warnings:
-        input_warnings.append(text)
+    if text and text not in input_warnings():
+        input_warnings().append(text)
     print_warning(text)

@@ -147,7 +147,7 @@ def _resolve_node(target: NodeTarget, path: str) -> LocalNode:
 
 def _warnings_header() -> dict[str, str]:
     """Return the header that passes this command's warnings to the run that it starts."""
-    texts = [sanitized(text) for text in input_warnings]
+    texts = [sanitized(text) for text in input_warnings()]
     while len(json.dumps(texts)) > MAX_HEADER_BYTES:
         texts[-2:] = [OMITTED]
     return {HEADER: json.dumps(texts)}

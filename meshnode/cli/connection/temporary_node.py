@@ -78,7 +78,7 @@ def run_on_temporary_node(config: Config, work: Callable[[Node], Awaitable[T]], 
 
     async def main() -> T:
         async with _started(config) as node:
-            with listen_for_warnings(print_warning, input_warnings):
+            with listen_for_warnings(print_warning, input_warnings()):
                 return await work(node)
 
     configure_logs(config.log_level, form=log_format)

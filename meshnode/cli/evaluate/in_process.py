@@ -170,7 +170,7 @@ class InProcessProgramClient(ProgramClient):
                 if app is not None:
                     warn_of_input("no host has --accept-apps, so the run uses the nodes' app, not your files")
                 submitting = node.detached.submit(kind, program, examples, options)
-            with listen_for_warnings(print_warning, input_warnings):  # which now include those about the files
+            with listen_for_warnings(print_warning, input_warnings()):  # which now include those about the files
                 handle = await submitting
             return msgspec.structs.asdict(await handle.progress())
 

@@ -56,7 +56,7 @@ def run_here(packed: Package, node: MeshConnection, out: Path | None, *, as_json
             print_reuse(reuse)
             warn_of_input(reuse.warning)
             request = msgspec.structs.replace(request, reuse=reuse.run)
-        with _stop_on_ctrl_c(stop), listen_for_warnings(None, input_warnings):  # the log shows the new ones
+        with _stop_on_ctrl_c(stop), listen_for_warnings(None, input_warnings()):  # the log shows the new ones
             job, error = await temporary.jobs.run_here(
                 replace(packed, request=request), lambda text: write_output(text, stream), stop
             )

@@ -94,6 +94,7 @@ def select(
     from meshnode.evaluation.table_export import plain
     from meshnode.optimization.demos.label_coverage import uncovered_labels
     from meshnode.optimization.demos.request import sampled, selection_request
+    from meshnode.optimization.demos.result import ALL_ZERO
 
     metric, *others = metrics or ("exact",)
     if others:
@@ -135,6 +136,9 @@ def select(
     else:
         found = _select_attached({"program": program, "train": train, "metric": metric, **options}, node)
     report_selection(found, out, as_json=as_json)
+    scores = [*found["scores"], *(one["score"] for one in found.get("sizes", ()))]
+    if not any(scores) and given.warning is None:
+        print_warning(ALL_ZERO.format(program=program, metric=metric))  # an earlier release does not list it
 
 
 @demos.command()

@@ -286,6 +286,7 @@ def _print(
     conditions: dict[str, Any] | None = None,
 ) -> None:
     from meshnode.cli.runs.rows import format_spend, score_pairs
+    from meshnode.evaluation.budget_check import BUDGET_CHECKED
     from meshnode.evaluation.conditions import labeled, mixed
     from meshnode.evaluation.pinning import PINNED
     from meshnode.jobs.receipt import receipt_pairs
@@ -313,7 +314,9 @@ def _print(
     settings = {
         "state given" if name == "state" else name: value  # a digest; the label "state" shows the run's status
         for name, value in run.settings.items()
-        if name not in (AUTOSAVED, MESH, PINNED) and value not in (None, {}, []) and not isinstance(value, list)
+        if name not in (AUTOSAVED, BUDGET_CHECKED, MESH, PINNED)
+        and value not in (None, {}, [])
+        and not isinstance(value, list)
     }
     print_pairs(
         {

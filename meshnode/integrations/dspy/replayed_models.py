@@ -25,7 +25,7 @@ class MeshModels(NamedTuple):
 
 
 def choose_salt(first: Fingerprints, replies: Iterable[Mapping[str, Any]], now: MeshModels) -> tuple[str, list[str]]:
-    """Return the salt of the forwards' keys, and the mesh models that were replaced since the first execution.
+    """Return the salt of the forwards' keys, and the mesh models that were replaced since earlier executions.
 
     Executions share a salt, and so their forwards, if each model that was used has a server in common.
     """
@@ -37,13 +37,15 @@ def choose_salt(first: Fingerprints, replies: Iterable[Mapping[str, Any]], now: 
             salt, servers = reply[GENERATION]
             generations[salt] = servers | generations.get(salt, {})
     changed = {salt: [one for one in repointed(then, now.servers) if one in used] for salt, then in generations.items()}
+    replaced: set[str] = set()
     for salt, models in changed.items():
         if not models:
-            return salt, changed[""]
+            return salt, sorted(replaced)
+        replaced.update(models)
     salt = " ".join(one for model in changed[""] for one in now.endpoints.get(model, ()))  # as in earlier releases
     while salt in generations:
         salt += "+"
-    return salt, changed[""]
+    return salt, sorted(replaced)
 
 
 def servers_of(lms: Iterable[Any]) -> dict[str, list[str]]:

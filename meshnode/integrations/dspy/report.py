@@ -32,6 +32,7 @@ class Report:
     complete: False if the budget ended the search. trials: a summary of each candidate.
     kinds: the best candidate with each kind of demos, on the scoring set. retrieves: the result has the nearest ones.
     loading: how to save and load the result, if DSPy's defaults would not restore it.
+    warnings: those of the search, which were also logged.
     """
 
     held_out: HeldOut | None
@@ -46,6 +47,7 @@ class Report:
     kinds: dict[str, TradeOff] = field(default_factory=dict)
     retrieves: bool = False
     loading: str = ""
+    warnings: list[str] = field(default_factory=list)
 
     @property
     def score(self) -> float | None:

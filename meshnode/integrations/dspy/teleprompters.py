@@ -14,6 +14,7 @@ import structlog
 from dspy.teleprompt import Teleprompter
 from msgspec.structs import asdict, replace
 
+from meshnode.core.run_warnings import RunWarnings, active_warnings
 from meshnode.core.serialization import pack
 from meshnode.errors import InvalidInput, MeshError
 from meshnode.evaluation.results import Row
@@ -108,9 +109,10 @@ class Optimize(Teleprompter):
             models[f"{lm.model} ({number})" if lm.model in models else lm.model] = lm
         threads = self.num_threads or slots_of(student) or dspy.settings.num_threads
         options: dict[str, Any] = {"models": models, "reflection_lm": self.reflection_lm, "budget_usd": self.budget_usd}
+        warnings = RunWarnings(log.warning, active_warnings.get())
         with closing(ScriptProgram(student, self.metric, threads, **options)) as program:
             if program.unpriced and len(models) > 1:
-                log.warning(f"{program.unpriced[0]} has no list price, so lms are taken to be listed cheapest first")
+                warnings.add(f"{program.unpriced[0]} has no list price, so lms are taken to be listed cheapest first")
             own = student.predictors()[0].lm or dspy.settings.lm
             base = next(({MODEL: name} for name, lm in models.items() if lm is own), {})
             found = self._search(program, type(student).__name__, base, list(models), trainset, valset, testset)
@@ -119,7 +121,7 @@ class Optimize(Teleprompter):
             best = program.build(chosen.candidate.state)
         internals.mark_compiled(best)
         if found.spent is not None and found.spent.unpriced_calls and self.budget_usd is not None:
-            log.warning(
+            warnings.add(
                 "budget_usd did not count the models without a list price; run the script as a job to limit them"
             )
         report = Report(
@@ -136,6 +138,7 @@ class Optimize(Teleprompter):
             retrieves=isinstance(best, WithNearestDemos),
             loading=loading_advice(best, models.get(chosen.candidate.state.get(MODEL, ""))),
             complete=found.complete,
+            warnings=[*found.warnings, *warnings],
             trials=[summary(replace(one, cost_usd=None) if program.unpriced else one) for one in found.trials],
         )
         return attach(best, report, student)

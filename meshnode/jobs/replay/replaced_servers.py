@@ -9,7 +9,7 @@ from meshnode.core.run_warnings import current_warnings
 from meshnode.detached.repointed_models import Fingerprints, repointed
 from meshnode.models.service import Models
 
-MAX_RECORDED = 16  # fingerprints per response
+MAX_RECORDED = 16  # fingerprints per model and response
 
 
 class ReplacedServers:
@@ -23,13 +23,13 @@ class ReplacedServers:
     async def to_record(self, model: str) -> Fingerprints:
         """Return what to store with a new response. All of the model's servers count, since any could have sent it."""
         servers = await self._models.server_fingerprints(model)
-        return {model: sorted(servers)[:MAX_RECORDED]} if servers else {}
+        return {name: sorted(each)[:MAX_RECORDED] for name, each in servers.items()}
 
     async def describe(self, recorded: Fingerprints) -> str:
         """Return a warning if none of a response's servers is left. A model that is unavailable counts as unchanged."""
         for model in recorded.keys() - self._current.keys():
             if servers := await self._models.server_fingerprints(model):
-                self._current[model] = sorted(servers)
+                self._current[model] = sorted(set[str]().union(*servers.values()))
         if not (models := repointed(recorded, self._current)):
             return ""
         return (

@@ -73,13 +73,17 @@ class NodeOffers(msgspec.Struct, array_like=True, frozen=True):
 
 
 class GetOffers(Request[list[NodeOffers]], array_like=True, frozen=True):
-    """Request for a member's own offers and those that it holds for `nodes`. None, and earlier releases, give all."""
+    """Request for a member's own offers and those that it holds for `nodes`. None, and earlier releases, give all.
+
+    is_current: its own are those of this moment. The advertised ones lag behind a reload.
+    """
 
     command: ClassVar[str] = "mesh.models.offered"
     channel: ClassVar[ChannelName] = "coordination"
     reply: ClassVar[Any] = list[NodeOffers]
 
     nodes: list[str] | None = None
+    is_current: bool = False
 
 
 class AnnounceOffers(Request[None], array_like=True, frozen=True):

@@ -73,6 +73,16 @@ class GetPoolServers(Request[list[bytes]], array_like=True, frozen=True):
     model: str
 
 
+class GetGroupMembers(Request[list[str]], array_like=True, frozen=True):
+    """Request for the names of the models in a node's group."""
+
+    command: ClassVar[str] = "mesh.models.group_members"
+    channel: ClassVar[ChannelName] = "coordination"
+    reply: ClassVar[Any] = list[str]
+
+    model: str
+
+
 async def servers_behind(mesh: Mesh, node_id: str, offer: Offer) -> set[str]:
     """Return the fingerprint of an offer and those of its pool's servers, so that a pool that grows still matches."""
     found = [offer.upstream]
@@ -117,7 +127,8 @@ class UpstreamDirectory:
         self._endpoints_of = endpoints_of
         self._known: dict[bytes, Upstream] = {}
         self._names: dict[bytes, list[str]] = {}
-        self._servers: dict[bytes, set[str]] = {}
+        self._parts: dict[tuple[str, bytes], set[str]] = {}
+        mesh.serve(GetGroupMembers, lambda request, _: self._local_members(request.model))
         mesh.serve(GetPoolServers, lambda request, _: self._local_servers(request.model))
         mesh.serve(GetUpstream, lambda request, _: self._of_local(request.model))
         mesh.serve(GetUpstreamNames, lambda request, _: self._local_names(request.model))
@@ -132,19 +143,38 @@ class UpstreamDirectory:
                     found.update(self._names.get(offer.upstream) or await self._fetch_names(endpoint.node_id, offer))
         return found
 
-    async def servers(self, model: str) -> set[str]:
-        """Return `servers_behind` all endpoints of a model. A group has none of its own."""
-        found: set[str] = set()
+    async def servers(self, model: str, *, with_groups: bool = True) -> dict[str, set[str]]:
+        """Return `servers_behind` all endpoints of a model, or of each member of a group, by model."""
+        found: dict[str, set[str]] = {}
         for endpoint in self._endpoints_of(model):
             offer = endpoint.offer()
+            parts = await self._parts_of(endpoint.node_id, offer)
             if offer.chooses:
-                continue
-            if offer.upstream not in self._servers:
-                if len(self._servers) >= MAX_CACHED:
-                    self._servers.clear()
-                self._servers[offer.upstream] = await servers_behind(self._mesh, endpoint.node_id, offer)
-            found |= self._servers[offer.upstream]
+                for member in parts if with_groups else ():
+                    found |= await self.servers(member, with_groups=False)
+            elif parts:
+                found.setdefault(model, set()).update(parts)
         return found
+
+    async def _parts_of(self, node_id: str, offer: Offer) -> set[str]:
+        """Return the names of a group's members, or else the fingerprints of an endpoint's servers."""
+        key = offer.model, offer.upstream
+        if key not in self._parts:
+            parts: set[str] = set()
+            if offer.chooses:
+                with suppress(MeshError):  # a departing node, or one of an earlier release
+                    request = GetGroupMembers(offer.model)
+                    parts = set(await self._mesh.request(node_id, request, timeout_s=REQUEST_TIMEOUT_S))
+            else:
+                parts = await servers_behind(self._mesh, node_id, offer)
+            if len(self._parts) >= MAX_CACHED:
+                self._parts.clear()
+            self._parts[key] = parts
+        return self._parts[key]
+
+    def _local_members(self, model: str) -> list[str]:
+        endpoint = self._local(model)
+        return [] if endpoint is None else list(endpoint.settings.any_of)
 
     def _local_servers(self, model: str) -> list[bytes]:
         return [server.offer().upstream for server in getattr(self._local(model), "servers", ())]

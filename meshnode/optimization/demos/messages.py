@@ -47,6 +47,7 @@ class ValidatorStatus(msgspec.Struct, frozen=True):
 
     runs: its finished program runs. waiting: why they are slow. error: why it has left the round.
     run_s: the time of one of its runs; 0 if unknown. sizes: those that its search has tried, once that has ended.
+    warnings: those of its program runs.
     """
 
     progress: RoundProgress | None = None
@@ -56,6 +57,7 @@ class ValidatorStatus(msgspec.Struct, frozen=True):
     error: TaskError | None = None
     run_s: float = 0.0
     sizes: tuple[TriedSize, ...] = ()
+    warnings: tuple[str, ...] = ()
 
 
 class KeepRound(Request[ValidatorStatus], array_like=True, frozen=True):

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import msgspec
 
+from meshnode.core.run_warnings import RunWarnings, active_warnings
 from meshnode.core.text.redaction import hide_in_text
 from meshnode.errors import BudgetUsedUp, Closed, InvalidInput, Overloaded
 from meshnode.evaluation.scheduler.code_view import view_for
@@ -48,6 +49,7 @@ class Participation:
         self._journal = RoundJournal(folder)
         self._validators: dict[str, Validator] = {}
         self._tasks: set[asyncio.Task[None]] = set()
+        self._warnings: dict[str, RunWarnings] = {}  # by round
         self._ended: dict[str, ValidatorStatus] = {}  # by round, the newest last
         self._memories: dict[bytes, Memory] = {}  # by selection, the newest last
 
@@ -92,7 +94,10 @@ class Participation:
         if is_resumed and spec.coordinator:  # the selection may have ended meanwhile
             validator.is_wanted.clear()
         # Only the specification says who pays, even if the coordinator is this node.
-        running = asyncio.create_task(validator.run(), name=f"demos {spec.round_id}", context=contextvars.Context())
+        context = contextvars.Context()
+        self._warnings[spec.round_id] = RunWarnings()
+        context.run(active_warnings.set, self._warnings[spec.round_id])
+        running = asyncio.create_task(validator.run(), name=f"demos {spec.round_id}", context=context)
         self._tasks.add(running)
 
         def ended(done: asyncio.Task[None]) -> None:
@@ -100,6 +105,7 @@ class Participation:
             del self._validators[spec.round_id]
             has_returned = not done.cancelled() and done.exception() is None
             self._remember(spec.round_id, self._status_of(validator) if has_returned else _NOT_IN_ROUND)
+            del self._warnings[spec.round_id]
             if not done.cancelled():  # cancelled means shutdown, and the round may resume after a restart
                 with contextlib.suppress(OSError):
                     self._journal.end(spec.round_id)
@@ -122,6 +128,7 @@ class Participation:
         evaluations = runner.evaluations
         return ValidatorStatus(
             progress=progress,
+            warnings=tuple(self._warnings.get(validator.task.round_id, ())),
             runs=len(evaluations.rows),
             waiting=evaluations.waiting,
             is_cut_short=runner.is_cut_short,

@@ -16,7 +16,7 @@ from meshnode.core.run_warnings import warn
 from meshnode.core.text.json_text import from_json, to_common_json
 from meshnode.core.text.suggestions import other_case
 from meshnode.errors import InvalidInput
-from meshnode.evaluation.budget_check import inspect_program
+from meshnode.evaluation.budget_check import inspect_program, needs_budget_check
 from meshnode.evaluation.options import (
     FLAG,
     FUNCTION,
@@ -203,7 +203,7 @@ async def prepare(
     fields = {name for one in examples for name in one}
     columns = {column: name for name in sorted(names - fields) if (column := other_case(name, fields - names))}
     inputs = find_inputs(renamed(examples, columns), described.inputs, None)
-    for gap in described.gaps if request.budget_usd is not None else ():
+    for gap in described.gaps if needs_budget_check(request.budget_usd) else ():
         warn(f"the budget cannot cover {gap}")
     if request.run is None:
         warn(uncovered_labels(examples, request.k))

@@ -18,6 +18,11 @@ from meshnode.optimization.demos.trace import steps_of
 from meshnode.optimization.results import HeldOut
 
 NOT_AGREED = "NOT AGREED BY THE MESH; one node selected these demos, because {}"
+ALL_ZERO = (
+    "every run scored 0, so this result means nothing; give more examples. If that does not help, does {program!r} "
+    "receive its state, which holds the demos, through load_state(state) or an argument `state`? If so, check its "
+    "output: meshnode eval {program} DATA --metric {metric}"
+)
 
 
 class TriedSize(msgspec.Struct, frozen=True, kw_only=True):

@@ -54,6 +54,7 @@ class RunContext(NamedTuple):
     job_sizes: JobSizes | None = None
     code: RunCode | None = None
     budget_usd: float | None = None
+    is_budget_unchecked: bool = False  # the run got it after its submission
     wind_down: StopRequests | None = None
 
 
