@@ -59,7 +59,7 @@ from meshnode.jobs.verdict import JobVerdict, caveats
 from meshnode.jobs.workspace import TAGS_VARIABLE, WORKDIR_VARIABLE, Workspace, home_variables, install_hooks
 from meshnode.mesh import Mesh
 from meshnode.models.gateway_address import KEY_VARIABLE
-from meshnode.models.limits.run_budget import account_of_run
+from meshnode.models.limits.run_budget import account_of_run, budgeted_runs
 from meshnode.models.service import Models
 from meshnode.shipping.dotenv_files import defined_names, is_dotenv
 from meshnode.shipping.overlay import Environment
@@ -279,6 +279,7 @@ class Execution:
     async def _warn_of_unseen_requests(self) -> None:
         mesh = self._site.mesh
         has_budget = mesh.state.machine.ledger.rules(account_of_run(sweep_of(self._run_id) or self._run_id)) is not None
+        has_budget |= (mesh.me.node_id, self._run_id) in budgeted_runs  # a client's copy of the ledger may lag
         has_children = self.shared is not None and bool(self.shared.submissions)
         if has_budget and not has_children and await spent_on(mesh, self._run_id) is None:
             self._warn(_UNSEEN, is_outcome=True)

@@ -36,9 +36,7 @@ def mesh(tmp_path_factory):
     try:
         cluster.meshnode("keygen", "--out", key)
         cluster.environment["MESHNODE_KEY_FILE"] = key
-        cluster.start(
-            "a", app=APP, arguments=("--workers", "1", "--accept-apps", "true", "--data-dir", f"{cluster.folder}/a")
-        )
+        cluster.start("a", app=APP, arguments=("--workers", "1", "--accept-apps", f"{cluster.folder}/apps"))
         yield cluster
     finally:
         cluster.close()
@@ -74,13 +72,14 @@ def assert_every_reader(mesh, name, expected, *, is_detached):
 
 
 @pytest.mark.parametrize("kind", PROGRAM_KINDS)
-@pytest.mark.parametrize("flags", ["", "--detach", pytest.param(f"--app {APP}", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("flags", ["", "--detach", pytest.param("--app own:app", marks=pytest.mark.slow)])
 def test_a_program_run_from_the_command_line(mesh, name, kind, flags, tmp_path):
     (tmp_path / "own.py").write_text((ROOT / "tests/e2e/warnings_app.py").read_text())
-    flags = flags.replace(APP, "own:app")
+    is_detached = flags == "--detach"
+    if kind == "run" and not is_detached:
+        flags += " --out rows.csv"
     line = PROGRAM_KINDS[kind].format(data=mesh.folder / "data.csv")
     started = output(mesh, f"{line} --budget-usd 1 --name {name} {flags}", tmp_path)
-    is_detached = flags == "--detach"
     assert_once(started, [DATA, BUDGET] if is_detached else [DATA, BUDGET, TASK])
     assert_every_reader(mesh, name, [DATA, BUDGET, TASK], is_detached=is_detached)
 
