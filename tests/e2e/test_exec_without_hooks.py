@@ -88,6 +88,7 @@ def test_an_unseen_connection_is_reported_while_it_lasts(user):
     user.script("ask('slowly', 'https://api.openai.com/v1')")
     process = user.start("meshnode exec --budget-usd 1 --name a -- python -I script.py")
     assert "connected to your HTTPS proxy" in process.stderr.readline()
+    assert process.stderr.readline() == "meshnode: use --proxy as in:\n"
     assert process.stderr.readline() == "meshnode exec --budget-usd 1 --name a --proxy -- python -I script.py\n"
     user.vendor.may_respond.set()
     assert "--proxy" not in process.communicate(timeout=60)[1]

@@ -11,6 +11,7 @@ import meshnode
 from meshnode.cli.connection.http_client import get
 from meshnode.core.host import node_registry
 from meshnode.evaluation.datasets import DataWarning
+from tests.acceptance.browser.test_page import browser, complaints, page  # noqa: F401 - fixtures
 from tests.e2e.conftest import PATIENCE_S, ROOT, Cluster
 from tests.support.commands import COMMANDS
 from tests.support.waiting import wait_until
@@ -122,6 +123,29 @@ def test_a_command_in_place(mesh, name, tmp_path):
     assert_once(started, expected)
     assert_every_reader(mesh, name, expected, is_detached=False)
     assert "words here" not in str(mesh.json("runs", "show", name)), "a command's arguments are never stored"
+
+
+def test_a_rescored_run_and_the_variants_of_a_race(mesh, name, tmp_path):
+    line = PROGRAM_KINDS["eval"].format(data=mesh.folder / "data.csv")
+    for state in "ab":
+        (tmp_path / f"{state}.json").write_text(json.dumps({"instructions": state}))
+    assert_once(output(mesh, f"{line} --race --state a.json --state b.json", tmp_path), [DATA, TASK])
+    assert_once(output(mesh, f"runs rescore last --metric f1 --name {name}"), [DATA, TASK])
+    assert_every_reader(mesh, name, [DATA, TASK], is_detached=False)
+
+
+@pytest.mark.slow
+def test_the_dashboard(mesh, page, tmp_path):  # noqa: F811
+    from playwright.sync_api import expect
+
+    (tmp_path / "script.py").write_text("")
+    lines = {f"{line} --detach".format(data=mesh.folder / "data.csv"): TASK for line in PROGRAM_KINDS.values()}
+    lines |= {f"submit {flags} --score s.json:x script.py {{n}}": "no score:" for flags in ("", "--each n=1,2")}
+    for number, (line, warning) in enumerate(lines.items()):
+        command, _, rest = line.partition(" --")
+        output(mesh, f"{command} --name page-{number} --{rest}", tmp_path)
+        page.goto(f"http://{mesh.nodes[0].http}/runs/{mesh.json('runs', 'wait', f'page-{number}')['run']}")
+        expect(page.locator(".warnings li", has_text=warning)).to_be_visible()
 
 
 def gated_data(folder):

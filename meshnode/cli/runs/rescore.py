@@ -11,10 +11,11 @@ import click
 from meshnode.cli.common.dataset_options import metrics_option
 from meshnode.cli.common.options import budget_option, json_option, runs_option
 from meshnode.cli.common.output import print_json, print_pairs, print_status, reserve_stdout
-from meshnode.cli.common.warning_output import print_warnings
+from meshnode.cli.common.warning_output import print_warning, print_warnings
 from meshnode.cli.connection.flags import app_options, mesh_options
 from meshnode.cli.connection.mesh_connection import MeshConnection
 from meshnode.cli.runs.lookup import load_run
+from meshnode.core.run_warnings import listen_for_warnings, warn
 
 
 @click.command()
@@ -46,6 +47,7 @@ def rescore(
     from meshnode.cli.evaluate.command import exit_by_score
     from meshnode.cli.evaluate.execution import HttpProgramClient
     from meshnode.cli.runs.rows import format_failed, format_spend, score_pairs
+    from meshnode.evaluation.conditions import measurement_warnings
     from meshnode.evaluation.metrics import is_built_in
     from meshnode.evaluation.results import Row, Spent, row_from_json
     from meshnode.runs.rescoring import score_here
@@ -59,11 +61,13 @@ def rescore(
             on_row(row_from_json(fields))
 
         scored = client.evaluate(stored.program, inputs, options, take, keep=False)
+        recounted = measurement_warnings(scored)  # the new run counts its own rows
+        warn(*(text for text in scored.get("warnings", ()) if text not in recounted))
         spent: Spent | None = msgspec.convert(scored.get("spent"), Spent | None)
         return spent
 
     reserve_stdout()
-    with load_run(run, url, node if url is None else None) as stored:
+    with load_run(run, url, node if url is None else None) as stored, listen_for_warnings(print_warning):
         score = score_here(metrics) if node.app is None and all(map(is_built_in, metrics)) else score_in_workers
         result = stored.rescore_with(score, metrics, name=name).summary()
     if as_json:
