@@ -103,6 +103,11 @@ def allow_types_from(module: str) -> None:
     _places.setdefault(module)
 
 
+def knows_app_types() -> bool:
+    """Return whether this process may deserialize the types of any app."""
+    return bool(_places)
+
+
 def is_registered(kind: type) -> bool:
     """Return whether this exact type is registered."""
     return kind in _by_type
@@ -125,13 +130,17 @@ def take(value: Any) -> tuple[str, Any] | None:
     return (_name_of(kind), list(value)) if _is_named_tuple(kind) else None
 
 
-def make(name: str, held: Any) -> Any:
-    """Rebuild an object from the result of `take`. Raises InvalidInput if the data does not match the type."""
+def make(name: str, held: Any, likely: Any = None) -> Any:
+    """Rebuild an object from the result of `take`. Raises InvalidInput if the data does not match the type.
+
+    likely: an allowed class with the same qualified name, which is used if its module matches too.
+    """
     known = _by_name.get(name)
     try:
         if known is not None:
             return known.make(held)
-        kind = find(name)
+        is_likely = isinstance(likely, type) and _may_be_same_module(likely.__module__, name.rpartition(":")[0])
+        kind = likely if is_likely else find(name)
         if kind is None:
             is_mark = isinstance(held, dict) and held.keys() == {""}
             return StandIn(name, str(held[""])) if is_mark else StandIn(name, held=held)
@@ -140,6 +149,16 @@ def make(name: str, held: Any) -> Any:
         return make_object(kind, held)
     except (TypeError, ValueError, KeyError, ArithmeticError) as error:
         raise InvalidInput(f"cannot deserialize {name[:80]}: {type(error).__name__}: {error}") from None
+
+
+def contents_of(value: Any, otherwise: Callable[[Any], str]) -> Any:
+    """Return the items of an array or the fields of an object, for JSON. otherwise: gives the text of any other."""
+    if type(value) is StandIn and value.held is not None:
+        return value.held
+    if _is_model(type(value)):
+        return vars(value)
+    to_list = getattr(value, "tolist", None)
+    return to_list() if callable(to_list) else otherwise(value)
 
 
 def find(name: str) -> type | None:

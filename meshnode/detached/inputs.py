@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator, Callable, Mapping
 from typing import Any
 
 import msgspec
@@ -10,8 +10,10 @@ import msgspec
 from meshnode.core.serialization import pack, unpack
 from meshnode.detached.local_store import LocalStore
 from meshnode.errors import InvalidInput, TooLarge
-from meshnode.evaluation.dataset import Examples, as_mapping, batches
+from meshnode.evaluation.dataset import ORIGINAL, Examples, as_mapping, batches, read_all, serializable
+from meshnode.mesh import Mesh
 from meshnode.optimization.search_space import OneOf, Range, by_name
+from meshnode.programs.tasks.observation import TYPES_LEVEL
 from meshnode.storage.copies import Part
 
 RESULT, OPTIONS = 0, 1  # part numbers; the chunks of examples follow
@@ -42,13 +44,21 @@ def decode_options(part: Part) -> dict[str, Any]:
     return options
 
 
-async def encode_examples(examples: Examples, limit: int | None = None) -> AsyncIterator[tuple[Part, int]]:
+def stored_form(mesh: Mesh) -> Callable[[Mapping[str, Any]], dict[str, Any]]:
+    """Return the conversion of an example to what any node that may take over the run can read."""
+    nodes = [one for one in mesh.members() if one.role == "node" and one.state != "left"]
+    return serializable if all(one.protocol_level >= TYPES_LEVEL for one in nodes) else dict
+
+
+async def encode_examples(
+    examples: Examples, limit: int | None = None, form: Callable[[Mapping[str, Any]], dict[str, Any]] = dict
+) -> AsyncIterator[tuple[Part, int]]:
     """Yield chunks, each with the number of examples so far. Raises InvalidInput or TooLarge."""
     chunk: list[bytes] = []
     number, count, size, flushed = OPTIONS + 1, 0, 0, 0
     async for batch in batches(examples, limit):
         for example in batch:
-            chunk.append(_pack_item(dict(as_mapping(example, count)), f"example {count}"))
+            chunk.append(_pack_item(form(as_mapping(example, count)), f"example {count}"))
             count, size = count + 1, size + len(chunk[-1])
             if size > MAX_INPUT_BYTES:
                 raise TooLarge(f"a detached run takes {MAX_INPUT_BYTES >> 20} MiB of input at most; split the data")
@@ -59,6 +69,16 @@ async def encode_examples(examples: Examples, limit: int | None = None) -> Async
         raise InvalidInput("the data set is empty; give at least one example")
     if chunk:
         yield Part(number, msgspec.msgpack.encode(chunk)), count
+
+
+async def without_originals(options: Part, chunks: list[tuple[Part, int]]) -> list[Any]:
+    """Return the options and the chunks in the form by which a job of any release recognizes a repeated run."""
+    if not any(ORIGINAL.encode() in part.data for part in (options, *(part for part, _ in chunks))):
+        return [options, *chunks]
+    decoded = decode_options(options)
+    decoded |= {name: await read_all(decoded[name]) for name in ("train", "test") if decoded.get(name)}
+    examples = [unpack(one) for part, _ in chunks for one in msgspec.msgpack.decode(part.data)]
+    return [encode_options(decoded), *[one async for one in encode_examples(examples)]]
 
 
 async def stored_examples(store: LocalStore, run_id: str) -> AsyncIterator[Any]:

@@ -28,7 +28,7 @@ from meshnode.errors import InvalidInput, UnknownMethod, Unreachable
 from meshnode.evaluation import request as evaluation
 from meshnode.evaluation.budget_check import warming_up
 from meshnode.evaluation.coordinator import Settings
-from meshnode.evaluation.dataset import Examples, read_all
+from meshnode.evaluation.dataset import Examples, original_of, read_all, with_original
 from meshnode.evaluation.metrics.results import Metrics, as_list
 from meshnode.evaluation.options import DetachedEvaluateOptions
 from meshnode.evaluation.pinning import PINNED, Pins
@@ -121,7 +121,7 @@ async def _prepare_optimization(engine: Engine, submission: Submission) -> Prepa
         options["models"] = list(request.models)
     for name, data in (("train", request.train), ("test", request.test)):
         if data is not None:
-            options[name] = [dict(example) for example in await read_all(data)]
+            options[name] = list(map(inputs.stored_form(mesh), await read_all(data)))
     stored = _encode(options)
     await _check_program(submission, request.metric, to_json(base) if base else None, request.tags)
     # The request and the examples are validated and hashed in the form that the owner will read.
@@ -213,7 +213,7 @@ def _encode(options: Mapping[str, Any]) -> Part:
 
 
 async def _as_stored(examples: Examples) -> list[Any]:
-    return [unpack(pack(dict(example))) for example in await read_all(examples)]
+    return [with_original(unpack(pack(dict(example))), original_of(example)) for example in await read_all(examples)]
 
 
 async def _check_program(submission: Submission, metric: Metrics, state: bytes | None, tags: Mapping[str, str]) -> None:

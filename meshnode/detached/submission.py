@@ -185,10 +185,11 @@ class Submitter:
             options = inputs.encode_options(inputs.decode_options(options) | {SHIPS_CODE: True})
         run = new_run(prepared.program, prepared.kind, {**prepared.settings, "by": user_at_host(), **more}, "")
         settings, count, earlier = run.settings, 0, ""
-        examples = inputs.encode_examples(submission.examples, settings.get("limit"))
+        examples = inputs.encode_examples(submission.examples, settings.get("limit"), inputs.stored_form(self._mesh))
         if parent is not None:
             chunks = [one async for one in examples]
-            given = [run.kind, run.program, settings.get(NAME), shipment and shipment.code.files, options, *chunks]
+            given = [run.kind, run.program, settings.get(NAME), shipment and shipment.code.files]
+            given += await inputs.without_originals(options, chunks)
             pinned, is_sample = self._pinned(submission), settings.get("cache") is False
             earlier, is_same = await parent.repeat_run(run.run_id, given, pinned, is_sample=is_sample)
             if is_same:

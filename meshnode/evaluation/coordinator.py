@@ -29,9 +29,10 @@ from meshnode.core.run_warnings import collect_warnings, warn, warn_of_outcome
 from meshnode.core.serialization import pack, unpack
 from meshnode.core.task_context import TaskContext
 from meshnode.core.text.redaction import hide_in_text
+from meshnode.core.user_types import knows_app_types
 from meshnode.errors import AppError, BudgetUsedUp, InvalidInput, MeshError, MeshTimeout, WorkerCrashed
 from meshnode.evaluation.conditions import UNRECORDED, facts_of
-from meshnode.evaluation.dataset import Examples, as_mapping, batches, digest_of, packed_pair, size_of
+from meshnode.evaluation.dataset import Examples, as_mapping, batches, digest_of, original_of, packed_pair, size_of
 from meshnode.evaluation.failures import budget_error_in_reply, budget_error_of
 from meshnode.evaluation.journal import Journal, RunJournal
 from meshnode.evaluation.options import NO_METRIC, EvaluateOptions
@@ -196,6 +197,8 @@ class Evaluation:
         options = TaskOptions(settings.model or "", settings.cache, metrics=self._scorer.further_metrics)
         needs_options = options != TaskOptions() or settings.predictions or bool(settings.pinned)
         options = replace_in(options, is_pinned=settings.pinned is not None, traced=settings.traced)
+        returns_objects = self._scorer.needs_objects and bool(settings.run_id)  # a single call has no metric
+        options = replace_in(options, returns_objects=returns_objects, keeps_enums=knows_app_types())
         self._options = options if settings.run_id or options != TaskOptions() else None
         self._task_context = TaskContext()
         pinned: dict[str, Any] = {} if settings.pinned is None else {"variables": pack(dict(settings.pinned))}
@@ -356,6 +359,8 @@ class Evaluation:
                     options = replace_in(options or TaskOptions(), prediction=prediction)
                 else:
                     packed = pack(dict(fields), name=f"example {index}")
+                    if (original := original_of(fields)) is not None:
+                        options = replace_in(options or TaskOptions(), original=original)
                 room = (room or await self._wait_for_room()) - 1
                 self._admitted += 1
                 pending = PendingExample(example, packed, options, self.state_for(index))

@@ -16,12 +16,22 @@ from meshnode.errors import InvalidInput
 from meshnode.evaluation.datasets import DataFiles
 from meshnode.evaluation.datasets.columnar import rows_of
 from meshnode.evaluation.datasets.file_source import MAX_LINE_BYTES as MAX_LINE_BYTES
+from meshnode.programs.adapters import default_adapter
 
 #: The input of `evaluate`: one or more paths (see `meshnode.evaluation.datasets`), or any iterable of examples.
 Examples: TypeAlias = "str | Path | Iterable[Any] | AsyncIterable[Any]"
 
 BATCH = 64
 BATCH_S = 0.02  # emit a partial batch after this long
+ORIGINAL = "\0original"  # the key of `_Fields.original` in a serialized example
+_SCALARS = frozenset({str, int, float, bool, type(None)})
+
+
+class _Fields(dict[str, Any]):
+    """An example's plain fields. original: see `ProgramAdapter.original_of`; a copy, such as a demo, has none."""
+
+    __slots__ = ("original",)
+    original: bytes
 
 
 def size_of(examples: Examples) -> int | None:
@@ -89,7 +99,35 @@ def as_mapping(example: Any, index: int) -> Mapping[str, Any]:
         raise InvalidInput(
             f"example {index} is a {type(example).__name__}; give a dict of the program's inputs and labels"
         )
-    return fields
+    if ORIGINAL in fields:
+        own = dict(fields)
+        original = own.pop(ORIGINAL)
+        return with_original(own, original if isinstance(original, bytes) else None)
+    adapter = default_adapter()
+    if adapter is None or type(fields) is _Fields:
+        return fields
+    is_plain = fields is example and _SCALARS.issuperset(map(type, fields.values()))
+    return fields if is_plain else with_original(fields, adapter.original_of(example, fields))
+
+
+def with_original(fields: Mapping[str, Any], original: bytes | None) -> Mapping[str, Any]:
+    """Return fields for which `original_of` gives this value."""
+    if original is None:
+        return fields
+    result = _Fields(fields)
+    result.original = original
+    return result
+
+
+def original_of(fields: Mapping[str, Any]) -> bytes | None:
+    """Return what `as_mapping` has kept of an example besides these fields."""
+    return fields.original if type(fields) is _Fields else None
+
+
+def serializable(fields: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a dict that includes the original, for a node of `TYPES_LEVEL`. `as_mapping` reverses that."""
+    original = original_of(fields)
+    return dict(fields) if original is None else {**fields, ORIGINAL: original}
 
 
 def fields_of(example: Any) -> Mapping[str, Any] | None:

@@ -31,6 +31,7 @@ class GoodExample(NamedTuple):
     packed: bytes
     state: bytes | None
     prediction: Any
+    original: bytes | None = None
 
 
 class GoodExamples(deque[GoodExample]):
@@ -83,7 +84,8 @@ class OutageHandler:
     def note_success(self, pending: PendingExample, row: Row) -> None:
         """Remember an example for probes. One that succeeds amid failures may not need what is down."""
         if not self._good or (self._waits and not self.detector.holds_failures):
-            self._good.append(GoodExample(pending.example, pending.packed, pending.state, row.prediction))
+            original = None if pending.options is None else pending.options.original
+            self._good.append(GoodExample(pending.example, pending.packed, pending.state, row.prediction, original))
             self._unprobed_metrics.update(row.failed_metrics)
 
     def is_final(self, row: Row) -> bool:
@@ -163,6 +165,7 @@ class OutageHandler:
             self._options,
             cache=False,
             is_probe=True,
+            original=good.original,
             rebuild=probe.stage == "build",
             prediction=pack(good.prediction) if is_scored else None,
         )

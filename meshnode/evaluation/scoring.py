@@ -6,6 +6,7 @@ import asyncio
 import contextvars
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
+from functools import cached_property
 from typing import Any
 
 from msgspec.structs import replace
@@ -17,6 +18,7 @@ from meshnode.evaluation.metrics.step_feedback import add_step_feedback
 from meshnode.evaluation.options import NO_METRIC
 from meshnode.evaluation.results import Row
 from meshnode.evaluation.scheduler.messages import TaskError, TaskReply
+from meshnode.programs.adapters import default_adapter
 from meshnode.programs.tasks.result import Scores
 
 METRIC_THREADS = 8
@@ -34,6 +36,7 @@ class Scorer:
         self._metric = None if names == as_list(metric) else resolve(metric)
         self.worker_metric = names[0] if self._metric is None and names[0] != NO_METRIC else None
         self.further_metrics = tuple(names[1:]) if self._metric is None else ()
+        self.needs_objects = self._metric is not None and default_adapter() is not None
         self._finished = finished
         self._loop = asyncio.get_running_loop()
         self._threads = (
@@ -54,7 +57,7 @@ class Scorer:
         # Copy the context, so that the caller's dspy.context applies in the metric.
         self.measuring += 1
         steps = reply.account.steps if self._traced and reply.account is not None else []
-        work = self._threads.submit(contextvars.copy_context().run, self._measure, example, row, steps)
+        work = self._threads.submit(contextvars.copy_context().run, self._measure, example, row, steps, reply.objects)
         work.add_done_callback(self._measured)
 
     def close(self) -> None:
@@ -64,11 +67,19 @@ class Scorer:
         if self._threads is not None:
             self._threads.shutdown(wait=False, cancel_futures=True)
 
-    def _measure(self, example: Any, row: Row, steps: list[Step]) -> Row:
+    @cached_property
+    def _restore(self) -> Callable[[Any, Any, bytes], Any]:
+        adapter = default_adapter()
+        assert adapter is not None
+        assert self._metric is not None
+        return adapter.restorer(list(self._metric.values()))
+
+    def _measure(self, example: Any, row: Row, steps: list[Step], objects: bytes) -> Row:
         assert self._metric is not None
         try:
-            scored = _scored(row, *measure(self._metric, example, row.prediction))
-            add_step_feedback(self._metric, example, row.prediction, steps)
+            prediction = self._restore(example, row.prediction, objects) if objects else row.prediction
+            scored = _scored(row, *measure(self._metric, example, prediction))
+            add_step_feedback(self._metric, example, prediction, steps)
             return scored
         except BaseException as error:  # whatever a user's metric raises, exit() too, is that row's outcome
             return replace(row, error=TaskError.from_exception(error))

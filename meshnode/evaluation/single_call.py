@@ -82,7 +82,7 @@ async def call_program(
     check_program_and_metric(program, _unscored)
     check_options(RunOptions, {"distributed": distributed, "tags": tags})
     check_option("timeout_s", timeout_s, SECONDS)
-    if (fields := fields_of(inputs)) is None:  # a string would be read as the path of a data file
+    if fields_of(inputs) is None:  # a string would be read as the path of a data file
         raise InvalidInput(
             f"the inputs of {program!r} are a {type(inputs).__name__}; give them by name: {{'question': 'Why?'}}"
         )
@@ -97,7 +97,7 @@ async def call_program(
         task_timeout_s=timeout_s,
         retry_timeouts=False,
     )
-    call = _SingleCall(mesh, program, [fields], settings)
+    call = _SingleCall(mesh, program, [inputs], settings)
     call.user = user
     with collect_warnings(log_once) as warnings:
         result = await call.run()

@@ -9,6 +9,8 @@ from typing import Any
 
 from meshnode.core.text.csv_text import csv_line
 from meshnode.core.text.json_text import from_json, to_json
+from meshnode.core.text.media import with_media_named
+from meshnode.core.user_types import contents_of
 from meshnode.errors import InvalidInput
 
 SHOWN = 200  # characters of a cell in a notebook
@@ -16,7 +18,7 @@ SHOWN = 200  # characters of a cell in a notebook
 
 def plain(value: Any) -> Any:
     """Convert a value to JSON types: dates to strings, bytes to base64, NaN to null, other objects to their repr."""
-    return from_json(to_json(value, _array_or_repr))
+    return from_json(to_json(value, lambda one: contents_of(one, repr)))
 
 
 def columns_of(row: Any) -> dict[str, Any]:
@@ -44,7 +46,7 @@ def line_of(value: Any, most: int) -> str:
     """Format a value as one truncated line. Field names appear only if there are several."""
     if value is None:
         return ""
-    data = plain(value)
+    data = with_media_named(plain(value))
     if isinstance(data, dict) and len(data) == 1:
         data = next(iter(data.values()))
     if isinstance(data, dict):
@@ -85,7 +87,7 @@ class CsvLines:
 
 def html_table(title: str, rows: Iterable[Any]) -> str:
     """Render an escaped HTML table for a notebook."""
-    data = [columns_of(row) for row in rows]
+    data = [with_media_named(columns_of(row)) for row in rows]
     names = list(dict.fromkeys(name for row in data for name in row))
     head = "".join(f"<th>{html.escape(name)}</th>" for name in names)
     body = "".join(
@@ -99,11 +101,6 @@ def _spread(name: str, value: Any) -> dict[str, Any]:
         return {}
     data = plain(value)
     return {f"{name}.{key}": one for key, one in data.items()} if isinstance(data, dict) else {name: data}
-
-
-def _array_or_repr(value: Any) -> Any:
-    to_list = getattr(value, "tolist", None)
-    return to_list() if callable(to_list) else repr(value)
 
 
 def _short(value: Any) -> str:

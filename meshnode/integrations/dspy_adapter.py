@@ -6,10 +6,11 @@ The `integrations.dspy` package is slow to import, so it is loaded only when a p
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from meshnode.integrations.dspy_hooks import EXECUTION, wrap
+from meshnode.integrations.dspy_media_guard import guard_downloads, guard_files
 from meshnode.integrations.dspy_provider import register_in_worker, register_placeholder
 from meshnode.models.cache import WAIT_VARIABLE
 from meshnode.programs.adapters import register_adapter
@@ -39,6 +40,7 @@ class _DspyAdapter:
     def adapt(self, program: Any, app: App, name: str) -> Callable[[Mapping[str, Any]], Any]:
         from meshnode.integrations.dspy.worker import adapt
 
+        guard_files()
         return adapt(program, app, name)
 
     def name_of(self, program: Any) -> str | None:
@@ -56,7 +58,19 @@ class _DspyAdapter:
 
         return with_model(app, metric)
 
+    def original_of(self, example: Any, fields: Mapping[str, Any]) -> bytes | None:
+        from meshnode.integrations.dspy.originals import original_of
+
+        return original_of(example, fields)
+
+    def restorer(self, metrics: Sequence[Any]) -> Callable[[Any, Any, bytes], Any]:
+        from meshnode.integrations.dspy.predictions import restorer
+
+        return restorer(metrics)
+
     def on_worker_start(self) -> None:
+        guard_files()
+        guard_downloads()
         register_in_worker()
         if WAIT_VARIABLE in os.environ:
             wrap(EXECUTION, "_cached", _through_shared_cache)

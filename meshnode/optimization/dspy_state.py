@@ -11,6 +11,7 @@ from typing import Any
 
 import msgspec
 
+from meshnode.core.text.media import with_media_named
 from meshnode.programs.adapters import Predictor
 from meshnode.programs.nearest_demos import is_retrieval
 from meshnode.programs.state_validation import MODEL
@@ -57,9 +58,9 @@ def is_ignored(demo: Mapping[str, Any], predictors: Sequence[Predictor]) -> bool
 
 
 def for_display(demo: Mapping[str, Any], inputs: Collection[str]) -> dict[str, Any]:
-    """Return a demo with these inputs first, and without DSPy's mark. A predictor's part is in that order already."""
+    """Return a demo with these inputs first, as a predictor's part has them, and without base64 or DSPy's mark."""
     names = sorted(demo, key=lambda name: name not in inputs)
-    return {name: demo[name] for name in names if name != AUGMENTED or demo[name] is not True}
+    return {name: with_media_named(demo[name]) for name in names if name != AUGMENTED or demo[name] is not True}
 
 
 def predictors_in(state: Mapping[str, Any]) -> dict[str, Any]:

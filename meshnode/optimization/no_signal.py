@@ -14,6 +14,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from meshnode.core.text.json_text import to_common_json
+from meshnode.core.text.media import with_media_named
 from meshnode.core.text.redaction import hide_in_text
 from meshnode.errors import MeshError
 from meshnode.evaluation.racing import MIN_BATCH
@@ -61,7 +62,7 @@ def _excerpt(value: Any) -> str:
     """Return a value as JSON on one line. Long fields are shortened, so that a label still shows."""
 
     def shortened(part: Any, limit: int) -> str:
-        text = hide_in_text(to_common_json(part, fields_or_text).decode())
+        text = hide_in_text(to_common_json(with_media_named(part), fields_or_text).decode())
         return text if len(text) <= limit else f"{text[: limit // 2]} … {text[-limit // 2 :]}"
 
     if not isinstance(value, Mapping):

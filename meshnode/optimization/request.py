@@ -45,6 +45,7 @@ from meshnode.optimization.search_versions import SearchRules, rules_of
 from meshnode.optimization.state_precheck import check_candidates, check_models, shows_demos, takes_state
 from meshnode.optimization.strategies import Beam, Bootstrap, Genetic, RandomSearch, Strategy
 from meshnode.optimization.teacher import lacks_fields, unlabeled_steps
+from meshnode.optimization.typed_demos import as_demos, needs_typed_demos
 from meshnode.programs.adapters import Predictor
 from meshnode.programs.nearest_demos import NEAREST_FORMAT, retrieval_in
 from meshnode.programs.state_validation import MODEL
@@ -55,6 +56,7 @@ INPUTS, SEEN = "inputs", "seen_by_base"  # the stored `Inputs`
 ALLOWS_LARGER, FIRST_BUDGET = "larger_set", "first_budget_usd"  # stored, so that a resumed run tries the same kinds
 IGNORES_LABELED = "ignores_labeled_demos"  # stored for the same reason
 TRACED = "traced_predictors"  # likewise
+TYPED_DEMOS = "typed_demos"
 TEACHES_FIRST = "teaches_first"
 SAMPLING_LEVEL = 2  # the protocol level from which a node can take over a run of search version 5
 LADDER_LEVEL = 3  # the one from which it knows max_demos="auto"
@@ -196,6 +198,9 @@ async def prepare(
     if request.strategy == "gepa":
         await asyncio.to_thread(require_gepa)
     space, test, inputs = await _build_space(mesh, program, examples, request, pins, version, stored, check_s)
+    identity = _resume_settings(request, space, test)  # of the examples as they were given
+    if space.has_typed_demos:
+        space = dataclasses.replace(space, demos=await as_demos(mesh, program, request.tags, space.demos))
     strategy = make_strategy(space, request)
     is_built_in = type(strategy) in (*BUILT_IN, WithoutRepeats)
     is_plugin = not (is_built_in or isinstance(strategy, Gepa))
@@ -223,11 +228,12 @@ async def prepare(
     details |= {FIRST_BUDGET: budget_usd} if space.allows_larger or space.rules.samples else {}
     details |= {} if space.shows_labeled else {IGNORES_LABELED: True}
     details |= {TRACED: list(space.traced), TEACHES_FIRST: space.teaches_first} if space.traced else {}
+    details |= {TYPED_DEMOS: True} if space.has_typed_demos else {}
     if inputs is not None:
         details |= {INPUTS: list(inputs.names), SEEN: list(inputs.seen) or None}
     if pins and request.pin_variables and request.run is None:
         details[PINNED] = await pins.variables()
-    run = PreparedRun(KIND, program, _resume_settings(request, space, test), details)
+    run = PreparedRun(KIND, program, identity, details)
     sizes = None
     if space.chooses_size:
         most = max(1, len(space.demos) // 2) if isinstance(strategy, Gepa) else ladder.TOP  # it reflects on the others
@@ -322,6 +328,7 @@ async def _build_space(
         retrieves_by=inputs.names if inputs and request.retrieve else (),
         allows_larger=allows_larger if stored is None else ALLOWS_LARGER in stored,
         shows_labeled=not is_ignored,
+        has_typed_demos=TYPED_DEMOS in (stored or ()) or (rules.types_demos and needs_typed_demos(predictors)),
         chooses_size=request.chooses_size and has_groups,
     )
     if not space.axes and not reflects:

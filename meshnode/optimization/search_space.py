@@ -82,6 +82,7 @@ class Space:
     chooses_size: bool = False
     traced: Sequence[str] = ()
     teaches_first: bool = False
+    has_typed_demos: bool = False  # see `typed_demos`
     solved: Mapping[int, Mapping[str, Any]] = field(default_factory=dict)
     labeled_groups: DemoGroups | None = None
 

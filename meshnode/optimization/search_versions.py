@@ -26,6 +26,7 @@ class SearchRules(NamedTuple):
     samples: bool = False  # scores only as many examples as are useful and affordable
     skips_ignored: bool = False  # tries no labeled demos that the program would leave out of its prompts
     teaches_steps: bool = False  # a teacher's run gives each predictor of a DSPy program its own demo
+    types_demos: bool = False  # see `typed_demos`
 
 
 RULES = {1: SearchRules()}
@@ -33,7 +34,7 @@ RULES[2] = RULES[1]._replace(races=True, holds_out=True, draws_evenly=True, chec
 RULES[3] = RULES[2]._replace(splits_by_inputs=True, any_scale=True, finalists=FINALISTS)
 RULES[4] = RULES[3]._replace(races_kinds=True)
 RULES[5] = RULES[4]._replace(samples=True, skips_ignored=True)
-RULES[6] = RULES[5]._replace(teaches_steps=True)
+RULES[6] = RULES[5]._replace(teaches_steps=True, types_demos=True)
 
 
 def rules_of(version: int) -> SearchRules:

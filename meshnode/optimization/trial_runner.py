@@ -9,7 +9,6 @@ import math
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
-from functools import partial
 from typing import Any
 
 import msgspec
@@ -29,7 +28,7 @@ from meshnode.evaluation.scheduler.plan import SchedulerLimits
 from meshnode.mesh import Mesh
 from meshnode.optimization.demo_kinds import fitting
 from meshnode.optimization.demos.round_spec import BOOTSTRAPPED
-from meshnode.optimization.demos.teacher_runs import teacher_keys, teacher_score
+from meshnode.optimization.demos.teacher_runs import teacher_keys, teacher_metric
 from meshnode.optimization.request import OptimizationRequest
 from meshnode.optimization.results import merge_failures
 from meshnode.optimization.sampling import JobBudget, bootstrap_factor
@@ -168,7 +167,7 @@ class TrialRunner:
             probes.extend(self._good_examples[str(state.get(MODEL))])
             options["good_examples"] = probes
             if request.in_process is None:
-                options["metric"] = partial(teacher_score, request.metric)
+                options["metric"] = teacher_metric(request.metric)
         examples = [self._space.demos[index] for index in candidate.collect]
         return await self.open(number, state, examples, keep_results=True, **options)
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Protocol
 
 import msgspec
@@ -14,10 +14,11 @@ if TYPE_CHECKING:
     from meshnode.programs.app import App
 
 
-class Predictor(msgspec.Struct, frozen=True):
+class Predictor(msgspec.Struct, frozen=True, omit_defaults=True):
     """A step of an adapted program that calls a model.
 
     model: its name; empty if unknown. prompt_characters: the length of its instructions and field descriptions.
+    has_types: a field has a type that JSON lacks.
     """
 
     name: str
@@ -25,6 +26,7 @@ class Predictor(msgspec.Struct, frozen=True):
     outputs: list[str]
     model: str
     prompt_characters: int
+    has_types: bool = False
 
 
 class ProgramAdapter(Protocol):
@@ -45,6 +47,15 @@ class ProgramAdapter(Protocol):
     def wrap_metric(self, app: App, metric: Callable[..., Any]) -> Callable[..., Any]:
         """Wrap a metric so that it uses the app's language model by default."""
 
+    def original_of(self, example: Any, fields: Mapping[str, Any]) -> bytes | None:
+        """Serialize what an example has besides its plain fields, such as their types. Only a worker reads it."""
+
+    def restorer(self, metrics: Sequence[Any]) -> Callable[[Any, Any, bytes], Any]:
+        """Return a function of (example, prediction, `TaskReply.objects`) that types a prediction for these metrics.
+
+        Without the objects, it goes by the classes that the metrics' modules have.
+        """
+
     def on_worker_start(self) -> None:
         """Configure the library for a worker process, before the app can use it."""
 
@@ -63,6 +74,11 @@ def register_adapter(adapter: ProgramAdapter) -> None:
 def adapter_for(program: Any) -> ProgramAdapter | None:
     """The adapter that accepts this object, if any."""
     return next((adapter for adapter in _adapters if adapter.accepts(program)), None)
+
+
+def default_adapter() -> ProgramAdapter | None:
+    """Return the adapter for values that belong to no program, once its library has been imported."""
+    return _adapters[0] if _adapters else None
 
 
 def wrap_metric(app: App, metric: Callable[..., Any]) -> Callable[..., Any]:

@@ -22,6 +22,7 @@ from meshnode.evaluation.results import EvaluationResult, Row, Spent
 from meshnode.evaluation.row_aggregator import RowAggregator
 from meshnode.evaluation.run_writer import OpenRun
 from meshnode.evaluation.stored_row import packed_values, to_row, with_scores
+from meshnode.programs.adapters import default_adapter
 from meshnode.programs.tasks.result import TaskError
 from meshnode.storage.pruning import AUTOSAVED
 from meshnode.storage.runs import NAME, PAGE_BYTES, PAGE_ROWS, Finished, Run, Runs
@@ -36,12 +37,17 @@ _decode_pending = msgspec.msgpack.Decoder(tuple[Finished, bool]).decode
 def score_here(metrics: Metrics) -> Score:
     """Return a scorer that runs functions and built-in metrics in this thread. Raises UnknownMethod."""
     functions = resolve(metrics)
+    adapter = default_adapter()
+    restore = None if adapter is None else adapter.restorer(list(functions.values()))
 
     def score(inputs: Iterable[Mapping[str, Any]], on_row: Callable[[Row], None]) -> None:
         for index, given in enumerate(inputs):
-            example, prediction = packed_pair(given, index)
+            pair = packed_pair(given, index)
             try:
-                value, details = measure(functions, unpack(example), unpack(prediction))
+                example, prediction = map(unpack, pair)
+                if restore is not None:
+                    prediction = restore(example, prediction, b"")
+                value, details = measure(functions, example, prediction)
             except Exception as error:
                 on_row(Row(index, 0.0, error=TaskError.from_exception(error)))
             else:

@@ -9,12 +9,13 @@ from starlette.responses import Response
 from meshnode import recovery
 from meshnode.core.text import json_text
 from meshnode.core.text.redaction import hide_in_text
+from meshnode.core.user_types import contents_of
 from meshnode.errors import MeshError
 
 
 def to_json(value: Any) -> bytes:
     """Serialize any value to JSON. Arrays become lists, and unknown types become strings."""
-    return json_text.to_json(value, _plain)
+    return json_text.to_json(value, lambda one: contents_of(one, str))
 
 
 def json_response(value: Any, status: int = 200) -> Response:
@@ -45,8 +46,3 @@ def mesh_error_response(error: MeshError) -> Response:
 def status_of(error: MeshError) -> int:
     """Return the HTTP status for an error."""
     return recovery.status_of(error.code)
-
-
-def _plain(value: Any) -> Any:
-    to_list = getattr(value, "tolist", None)
-    return to_list() if callable(to_list) else str(value)

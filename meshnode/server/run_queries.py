@@ -17,6 +17,7 @@ from msgspec.structs import asdict
 from consensus.machines.ledger import NANO
 from meshnode.account import Account
 from meshnode.core.text.json_text import to_json
+from meshnode.core.text.media import with_media_named
 from meshnode.errors import InvalidInput
 from meshnode.evaluation.comparison import Pair
 from meshnode.evaluation.conditions import labeled
@@ -306,7 +307,7 @@ def _whole(row: Finished) -> dict[str, Any]:
 
 def _truncate(value: Any, most: int) -> Any:
     """Return the value as JSON types, or as truncated JSON text if it is too large."""
-    data = plain(value)
+    data = with_media_named(plain(value))
     text = to_json(data)
     if len(text) <= most:
         return data

@@ -6,6 +6,7 @@ state.
 
 from __future__ import annotations
 
+import contextlib
 import copy
 import inspect
 import json
@@ -21,7 +22,7 @@ import msgspec
 from meshnode.core.text.redaction import redacted_message
 from meshnode.core.tracebacks import error_location, one_line
 from meshnode.errors import AppError, InvalidInput, UnknownMethod, error_of
-from meshnode.programs.adapters import adapter_for, is_worker_process
+from meshnode.programs.adapters import adapter_for, default_adapter, is_worker_process
 from meshnode.programs.app import App, Keeps
 from meshnode.programs.isolation.module_state import ModuleState
 from meshnode.programs.isolation.program_copies import Built
@@ -139,6 +140,13 @@ class Programs:
             "saved_models": getattr(function, "find_saved_models", lambda _: None)(model),
             "reflection_prompt": getattr(function, "find_reflection_prompt", lambda: None)() if with_prompt else None,
         }
+
+    def typing_of(self, name: str) -> Callable[[Any], Any]:
+        """Return the function that gives a program's stored predictions their types, if it can still be built."""
+        with contextlib.suppress(AppError, UnknownMethod):
+            if default_adapter() is not None:
+                return getattr(self.build(name, None).function, "with_types", dict)
+        return dict
 
     def _now(self, name: str) -> _Declared:
         return self._app.programs.get(name), self._app.lm_builder

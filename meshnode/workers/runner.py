@@ -377,9 +377,10 @@ class Runner:
             if inspect.isawaitable(value):
                 value = _result(asyncio.run_coroutine_threadsafe(_outcome(value), self._loop).result())
             prediction = running.prediction = _pack_prediction(program, value)
+            recorder.keep_objects(value)
             if metric is not None:
                 score = metric(value)
-                batch = score_batch(self._app, running.work)
+                batch = score_batch(self._app, self._programs, running.work)
         except BaseException as raised:  # includes SystemExit, which must end only the run, not the worker
             error = describe(raised)
         return Done(running.job, recorder.reply(prediction, score, error, batch))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Callable, Iterator, Mapping
+from functools import partial
 from types import MappingProxyType
 from typing import Any, TypeAlias
 
@@ -16,8 +17,8 @@ from meshnode.programs import script_state
 from meshnode.programs.app import App
 from meshnode.programs.isolation.random_generators import copied_generators, has_drawn
 from meshnode.programs.tasks.inputs import case_tolerant
-from meshnode.programs.tasks.observation import ObservedVariables, TaskObserver, current_observer
-from meshnode.programs.tasks.result import BatchScore, Observed, Scores, TaskError, TaskReply
+from meshnode.programs.tasks.observation import AS_DEMOS, ObservedVariables, TaskObserver, current_observer
+from meshnode.programs.tasks.result import BatchScore, Observed, Scores, TaskError, TaskReply, TypedPrediction
 from meshnode.recovery import Reason
 from meshnode.state.variable_declarations import guarded
 from meshnode.workers.program_builder import Program, Programs, build
@@ -35,12 +36,17 @@ BATCH_S = 0.25  # after this long, the rest of a batch is left to other tasks
 def ready_program(programs: Programs, task: Task) -> Program | None:
     """Return the task's program, or None if it needs building. For a stored prediction, it returns that prediction."""
     if task.options is not None and task.options.finds_budget_gaps:
-        return Program(
-            task.program, lambda inputs: programs.describe(task.program, task.state, "with_reflection_prompt" in inputs)
-        )
+        return Program(task.program, partial(_inspect, programs, task))
     if task.options is not None and (packed := task.options.prediction) is not None:
-        return Program(task.program, lambda _inputs: unpack(packed))
+        return Program(task.program, lambda _inputs: programs.typing_of(task.program)(unpack(packed)))
     return None if task.options is not None and task.options.rebuild else programs.built(task.program, task.state)
+
+
+def _inspect(programs: Programs, task: Task, inputs: Mapping[str, Any]) -> dict[str, Any]:
+    if AS_DEMOS in inputs:
+        served: Any = programs.build(task.program, None).function
+        return {AS_DEMOS: served.as_demos(inputs[AS_DEMOS])}
+    return programs.describe(task.program, task.state, "with_reflection_prompt" in inputs)
 
 
 def build_program(app: App, programs: Programs, task: Task) -> Program:
@@ -90,7 +96,7 @@ def prepare(app: App, task: Task) -> tuple[Any, Metric | None, bool]:
     return inputs, score, all(any(one is quick for quick in metrics.IMMEDIATE) for one in functions.values())
 
 
-def score_batch(app: App, task: Task) -> tuple[BatchScore | None, ...]:
+def score_batch(app: App, programs: Programs, task: Task) -> tuple[BatchScore | None, ...]:
     """Score a task's further predictions; see `TaskReply.batch`."""
     if task.options is None or not task.options.batch or task.metric is None:
         return ()
@@ -98,13 +104,14 @@ def score_batch(app: App, task: Task) -> tuple[BatchScore | None, ...]:
     from meshnode.evaluation.metrics.results import measure, resolve
 
     functions = resolve([task.metric, *task.options.metrics], metrics.of_app(app))
+    with_types = programs.typing_of(task.program)
     results: list[BatchScore | None] = []
     until = time.perf_counter() + min(BATCH_S, task.timeout_s / 2)
     for example, prediction in task.options.batch:
         if (started := time.perf_counter()) > until:
             break
         try:
-            score, details = measure(functions, unpack(example), unpack(prediction))
+            score, details = measure(functions, unpack(example), with_types(unpack(prediction)))
         except Exception:
             results.append(None)
             continue
@@ -130,6 +137,8 @@ class TaskRecorder:
     """Times and observes the task that runs in the current context."""
 
     def __init__(self, task: Task, worker: str, program: Program | None = None) -> None:
+        self._task = task
+        self._objects = b""
         self._program = program
         self._generators: list[tuple[Any, Any]] = []
         copied_generators.set(self._generators)
@@ -140,6 +149,12 @@ class TaskRecorder:
         self._warnings = RunWarnings()
         active_warnings.set(self._warnings)
         self._started = time.perf_counter()
+
+    def keep_objects(self, prediction: Any) -> None:
+        """Add a prediction's typed objects to the reply, if the caller's metric needs them."""
+        options = self._task.options
+        if options is not None and options.returns_objects and isinstance(prediction, TypedPrediction):
+            self._objects = prediction.packed_objects(unpack(self._task.inputs))
 
     def reply(
         self, prediction: bytes, scored: Scored, error: TaskError | None, batch: tuple[BatchScore | None, ...] = ()
@@ -161,6 +176,7 @@ class TaskRecorder:
             observed=observed,
             warnings=(*self._warnings, *self._differences()),
             batch=batch,
+            objects=self._objects,
         )
 
     def _differences(self) -> Iterator[str]:

@@ -24,6 +24,8 @@ import re
 import string
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from datetime import date
+from enum import Enum
 from functools import cache, lru_cache
 from typing import TYPE_CHECKING, Any, TypeAlias
 
@@ -32,8 +34,10 @@ from meshnode.errors import UnknownMethod
 from meshnode.evaluation.metrics.answer_extraction import choice_of, final_text, number_of
 from meshnode.evaluation.metrics.answer_normalization import are_equal, normalize_together, text_of, words_of
 from meshnode.evaluation.metrics.answer_normalization import normalize as normalize
+from meshnode.evaluation.metrics.arguments import RETURN_VALUE
 from meshnode.models.request_types import Origin
 from meshnode.programs.adapters import wrap_metric
+from meshnode.programs.tasks.value_views import View
 
 if TYPE_CHECKING:
     from meshnode.programs.app import App
@@ -122,7 +126,7 @@ def exact(example: Any, prediction: Any, trace: object = None) -> bool:
     if isinstance(given, list | tuple):
         return list(given) == list(_right_answers(example))
     return any(
-        (isinstance(given, str) and right == given) or are_equal(right, final_text(given))
+        ((isinstance(given, str) or isinstance(right, View)) and right == given) or are_equal(right, final_text(given))
         for right in _right_answers(example)
     )
 
@@ -211,9 +215,13 @@ _OF_ONE_KIND = frozenset({"number", "choice"})
 def _answer(fields: Any, what: str, field: str = "answer") -> Any:
     if not isinstance(fields, Mapping):
         found = getattr(fields, field, None)
+        if found is None and what == "prediction" and isinstance(fields, str | int | float | list | Enum | date):
+            return fields  # the program returns its answer itself
         if found is None:
             raise LookupError(f"the {what} has no {field!r} to compare; use a metric of your own")
         return found
+    if RETURN_VALUE in fields and field not in fields:  # the same, in a stored row
+        return _answer(fields[RETURN_VALUE], what, field)
     if field not in fields and (column := other_case(field, fields)) is not None:
         return fields[column]
     if field not in fields:

@@ -20,6 +20,7 @@ import re
 import string
 import unicodedata
 from collections.abc import Sequence
+from enum import Enum
 from typing import Any
 
 _ARTICLES = re.compile(r"\b(a|an|the)\b")
@@ -119,6 +120,8 @@ def _plain_fraction(found: re.Match[str]) -> str:
 
 def text_of(value: Any) -> str:
     """Convert a value to a string. None, as from a model's refusal, becomes empty."""
+    if isinstance(value, Enum):
+        value = value.value
     return value if isinstance(value, str) else "" if value is None else str(value)
 
 

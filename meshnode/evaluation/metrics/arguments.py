@@ -1,4 +1,4 @@
-"""The wrapper for examples and predictions passed to metrics."""
+"""The wrappers for examples and predictions passed to metrics."""
 
 from __future__ import annotations
 
@@ -6,6 +6,10 @@ from collections.abc import Mapping
 from typing import Any
 
 from meshnode.programs.tasks.inputs import CaseTolerantDict
+from meshnode.programs.tasks.result import TypedPrediction
+from meshnode.programs.tasks.value_views import View, exact_types, view_of
+
+RETURN_VALUE = "return_value"  # the only field of a prediction for which a DSPy program has returned a plain value
 
 
 class _Nested(dict[Any, Any]):
@@ -15,6 +19,10 @@ class _Nested(dict[Any, Any]):
 
     def __getattr__(self, name: str) -> Any:
         return _attribute(self, name)
+
+    @classmethod
+    def __get_pydantic_core_schema__(cls, _source: Any, handler: Any) -> Any:
+        return handler(dict)  # or a DSPy judge would be shown its repr, instead of JSON
 
 
 class Fields(CaseTolerantDict):
@@ -27,6 +35,64 @@ class Fields(CaseTolerantDict):
 
     def __getattr__(self, name: str) -> Any:
         return _attribute(self, name)
+
+
+class _TypedFields(Fields):
+    """The fields of a `dspy.Example` or a `dspy.Prediction`, with its class and its methods."""
+
+    __slots__ = ("_record",)
+
+    def __init__(self, fields: Mapping[str, Any], record: Any) -> None:
+        super().__init__(fields)
+        object.__setattr__(self, "_record", record)
+
+    @property  # type: ignore[misc]
+    def __class__(self) -> Any:
+        return type(self._record)
+
+    def __getattr__(self, name: str) -> Any:
+        if name not in self and hasattr(self._record, name):
+            return getattr(self._record, name)
+        return _attribute(self, name)
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        self[name] = value
+
+    def __float__(self) -> float:
+        return float(self._record)
+
+    def __repr__(self) -> str:
+        return repr(self._record)
+
+    def __reduce_ex__(self, _protocol: Any) -> Any:
+        return _TypedFields, (dict(self), self._record)
+
+    def copy(self, **changes: Any) -> _TypedFields:
+        return _TypedFields({**self, **changes}, self._record.copy(**changes))
+
+
+def metric_arguments(metric: Any, example: Any, prediction: Any) -> tuple[Any, Any]:
+    """Return the example and the prediction as a metric gets them. The caller's own `dspy.Example` stays as it is."""
+    if not isinstance(prediction, TypedPrediction):
+        return as_fields(example), as_fields(prediction)
+    plain, typed, returned = prediction.objects(example)
+    exact = exact_types(metric)
+    if isinstance(example, Mapping):
+        example = _argument(plain, typed, exact)
+    return example, _argument(dict(prediction), returned, exact)
+
+
+def _argument(plain: Any, typed: Any, exact: tuple[type, ...]) -> Any:
+    is_record = hasattr(type(typed), "toDict")
+    if not is_record and not isinstance(typed, Mapping):
+        return view_of(plain.get(RETURN_VALUE, plain), typed, exact)
+    fields = {name: _field(value, typed.get(name, value), exact) for name, value in plain.items()}
+    return _TypedFields(fields, typed) if is_record else Fields(fields)
+
+
+def _field(plain: Any, typed: Any, exact: tuple[type, ...]) -> Any:
+    is_prediction = type(plain) is dict and (hasattr(type(typed), "toDict") or plain.keys() == {RETURN_VALUE})
+    return (_argument if is_prediction else view_of)(plain, typed, exact)
 
 
 def _attribute(fields: Mapping[Any, Any], name: str) -> Any:
@@ -46,4 +112,4 @@ def _with_attributes(value: Any) -> Any:
 
 def as_fields(value: Any) -> Any:
     """Wrap a mapping in `Fields`; return anything else (a dspy.Example, a string) unchanged."""
-    return Fields(value) if isinstance(value, Mapping) and not isinstance(value, Fields) else value
+    return Fields(value) if isinstance(value, Mapping) and not isinstance(value, Fields | View) else value

@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any, SupportsFloat, TypeAlias
 
 from meshnode.evaluation.metrics import Metric, as_score, find
-from meshnode.evaluation.metrics.arguments import as_fields
+from meshnode.evaluation.metrics.arguments import metric_arguments
 from meshnode.programs.tasks.result import Scores, TaskError
 
 MAX_SCORES = 64  # per metric
@@ -38,14 +38,13 @@ def measure(metrics: Mapping[str, Metric], example: Any, prediction: Any) -> tup
 
     An error of the first metric is raised. Any other metric that raises scores 0, so it cannot change the run's score.
     """
-    example, prediction = as_fields(example), as_fields(prediction)
     scores: dict[str, float] = {}
     feedback: list[str] = []
     errors: dict[str, TaskError] = {}
     has_several = len(metrics) > 1
     for name, metric in metrics.items():
         try:
-            scores[name], parts, text = _read(metric(example, prediction))
+            scores[name], parts, text = _read(metric(*metric_arguments(metric, example, prediction)))
         except Exception as error:
             if not scores:
                 raise

@@ -138,7 +138,7 @@ class _Encoder:
         if kind is dspy.Prediction:
             return self._prediction(value, depth)
         if kind is dspy.Example:
-            return {TAG: "example", "fields": self._dict(fields_of(value), depth), "inputs": _inputs_of(value)}
+            return {TAG: "example", "fields": self._dict(fields_of(value), depth), "inputs": inputs_of(value)}
         if kind is dspy.Tool:
             if (own := self._classes.get(TOOL + value.name)) is None or not _is_same_tool(own, value):
                 raise NotSerializable(f"the tool {value.name!r}")
@@ -265,7 +265,7 @@ class _Decoder:
     def _object(self, name: str, contents: Any) -> Any:
         result = exact_types.make(name, contents)
         if result is None:
-            result = user_types.make(name, contents)
+            result = user_types.make(name, contents, self._classes.get(name.rpartition(":")[2]))
             if type(result) is StandIn and self._strict:
                 raise InvalidInput(f"{name[:80]!r} is not a known type")
         return result
@@ -303,7 +303,8 @@ def fields_of(example: Any) -> dict[str, Any]:
     return dict(example.items(include_dspy=True))
 
 
-def _inputs_of(example: Any) -> list[str] | None:
+def inputs_of(example: Any) -> list[str] | None:
+    """Return the declared inputs of a `dspy.Example`."""
     try:
         return sorted(example.inputs().keys(include_dspy=True))
     except ValueError:  # no inputs were declared

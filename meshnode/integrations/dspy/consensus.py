@@ -22,6 +22,7 @@ from consensus.selection.choice import Weights
 from meshnode.core.serialization import pack
 from meshnode.errors import InvalidInput, MeshError, RemoteError
 from meshnode.evaluation import metrics
+from meshnode.evaluation.dataset import as_mapping
 from meshnode.integrations.dspy import state
 from meshnode.integrations.dspy.codec import NotSerializable
 from meshnode.integrations.dspy.demos import show
@@ -92,7 +93,7 @@ class DemoConsensus(Teleprompter):
             raise InvalidInput('compile needs a remote program: mesh.remote("name", program)')
         compiled = student.reset_copy()
         classes = classes_of(compiled)
-        chosen = self._chosen(name, compiled, [_fields(example) for example in trainset], classes)
+        chosen = self._chosen(name, compiled, [as_mapping(one, index) for index, one in enumerate(trainset)], classes)
         if chosen.decided == "mesh" or chosen.demos or chosen.sizes:
             show(compiled, chosen.demos, classes)
         compiled.demo_selection = self.selection = chosen
@@ -100,7 +101,7 @@ class DemoConsensus(Teleprompter):
         return compiled
 
     def _chosen(
-        self, name: str, program: Any, examples: list[dict[str, Any]], classes: Mapping[str, type]
+        self, name: str, program: Any, examples: list[Mapping[str, Any]], classes: Mapping[str, type]
     ) -> Selection:
         try:
             base = msgspec.json.decode(state.dump(program, classes))
@@ -131,7 +132,7 @@ class DemoConsensus(Teleprompter):
         found: Selection = self._run(select())
         return found
 
-    def _select_locally(self, program: Any, examples: list[dict[str, Any]], reason: str) -> Selection:
+    def _select_locally(self, program: Any, examples: list[Mapping[str, Any]], reason: str) -> Selection:
         """Fall back to running DSPy's BootstrapFewShot here, and score its demos on other examples."""
         k = self._k if isinstance(self._k, int) else DEFAULT_K
         if k != self._k:
@@ -175,7 +176,3 @@ def _name_of(metric: Callable[..., Any], own: Mapping[str, Callable[..., Any]]) 
 
 def _unmarked(demo: Mapping[str, Any]) -> dict[str, Any]:
     return {name: value for name, value in demo.items() if name != "augmented"}
-
-
-def _fields(example: Any) -> dict[str, Any]:
-    return dict(example) if isinstance(example, dict) else dict(example.toDict())

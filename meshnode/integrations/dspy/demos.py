@@ -13,24 +13,28 @@ up to 0.5, a complex value (a pydantic model, a date) is a string: "\\0" followe
 from __future__ import annotations
 
 import contextlib
+import copy
 import inspect
 import json
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import wraps
 from typing import Any, TypeAlias
 
 import dspy
 import msgspec
-from pydantic_core import to_jsonable_python
 
 from meshnode.errors import InvalidInput
 from meshnode.evaluation import metrics
 from meshnode.evaluation.metrics.results import measure
 from meshnode.evaluation.options import NO_METRIC
 from meshnode.integrations.dspy.codec import Classes, NotSerializable, decode, encode
+from meshnode.integrations.dspy.predictions import DspyPrediction, run_example
+from meshnode.integrations.dspy.predictor_inputs import with_media
+from meshnode.integrations.dspy.program_types import ProgramTypes, TypedExample, as_saved
 from meshnode.integrations.dspy.structure import named_predictors
 from meshnode.optimization.demos.round_spec import BOOTSTRAP, BOOTSTRAPPED, PREDICTED, SCORED, TRACED
 from meshnode.optimization.dspy_state import AUGMENTED, CODED, demos_by_predictor, has_parts
-from meshnode.programs.tasks.observation import current_observer
+from meshnode.programs.tasks.observation import current_observer, current_options
 
 _PLAIN = (str, int, float, bool, type(None))
 
@@ -82,7 +86,8 @@ def show(module: Any, demos: Sequence[Any], classes: Classes) -> None:
             changed.update(demo)
     for name, shown in demos_by_predictor(demos, predictors).items():
         if name in changed:
-            predictors[name].demos = [dspy.Example(decode_fields(one, classes)) for one in shown]
+            signature = predictors[name].signature
+            predictors[name].demos = [dspy.Example(with_media(decode_fields(one, classes), signature)) for one in shown]
 
 
 def steps_of(module: Any, trace: Iterable[Any]) -> list[Step]:
@@ -99,8 +104,8 @@ def demos_of(steps: Iterable[Step]) -> dict[str, dict[str, Any]]:
 class BootstrappedProgram:
     """Wraps a program so that each call is a teacher's run. The caller judges its score.
 
-    `(example's fields) -> {BOOTSTRAPPED: demo, TRACED: the run's steps, SCORED: its score}`. Without a metric, PREDICTED
-    has the prediction instead of a score.
+    `(example's fields) -> {BOOTSTRAPPED: demo, TRACED: the run's steps, SCORED: its score}`. Without a metric,
+    PREDICTED has the prediction instead of a score.
     """
 
     def __init__(
@@ -108,44 +113,38 @@ class BootstrappedProgram:
         module: Any,
         wanted: BootstrapOptions,
         own_metrics: Mapping[str, Callable[..., Any]],
-        inputs_of: Callable[[Mapping[str, Any]], Mapping[str, Any]],
+        types: ProgramTypes,
         context: Callable[[], Any],
     ) -> None:
         self._module = module
         self._options = wanted
         self._metric = None if wanted.metric == NO_METRIC else _with_trace(metrics.find(wanted.metric, own_metrics))
-        self._inputs_of = inputs_of
+        self._types = types
         self._context = context
 
     def __call__(self, example: Mapping[str, Any]) -> dict[str, Any]:
         """Run the teacher, which the call may change. Errors from the program or metric propagate."""
-        inputs = self._inputs_of(example)
+        original = current_options().original
+        typed = TypedExample(self._types, copy.deepcopy(example), original)  # the program may change its inputs
         if self._options.labelled:  # without its own example, or it would copy the answer
-            others = [one for one in self._options.labelled if self._inputs_of(one) != _as_saved(inputs)]
-            show(self._module, others, {})
+            own = as_saved({column: example[column] for column in typed.columns.values()})
+            show(self._module, [one for one in self._options.labelled if not own.items() <= one.items()], {})
         with self._context():
-            prediction = self._module(**inputs)
+            prediction = run_example(self._types, self._module, typed)
             trace = list(dspy.settings.trace)
-            fields = prediction.toDict() if isinstance(prediction, dspy.Example) else prediction
-            outcome = self._outcome(example, fields, trace)
-        steps = [(name, _as_saved(given), _as_saved(made)) for name, given, made in steps_of(self._module, trace)]
+            score = self._score(example, prediction, trace)
+        steps = [(name, as_saved(given), as_saved(made)) for name, given, made in steps_of(self._module, trace)]
         traced = [{"predictor": name, "inputs": given, "outputs": made} for name, given, made in steps if name]
-        return {BOOTSTRAPPED: demos_of(steps) or None, TRACED: traced, **outcome}
+        run: dict[str, Any] = {BOOTSTRAPPED: demos_of(steps) or None, TRACED: traced}
+        return prediction.inside(run, PREDICTED) if score is None else run | {SCORED: score}
 
-    def _outcome(self, example: Mapping[str, Any], prediction: Any, trace: list[Any]) -> dict[str, Any]:
+    def _score(self, example: Mapping[str, Any], prediction: DspyPrediction, trace: list[Any]) -> float | None:
         metric = self._metric
         if metric is None:
-            return {PREDICTED: prediction}
+            return None
         if (observer := current_observer.get()) is not None:
             observer.start_scoring()
-        score, _ = measure({"metric": lambda *pair: metric(*pair, trace)}, example, prediction)
-        return {SCORED: score}
-
-
-def _as_saved(fields: Mapping[str, Any]) -> dict[str, Any]:
-    """Return fields as the JSON values that DSPy's adapters show for them."""
-    saved: dict[str, Any] = to_jsonable_python(dict(fields), by_alias=False, fallback=str)
-    return saved
+        return measure({"metric": wraps(metric)(lambda *pair: metric(*pair, trace))}, example, prediction)[0]
 
 
 def encode_fields(demo: Any, classes: Classes) -> dict[str, Any]:
@@ -185,5 +184,5 @@ def _with_trace(metric: Callable[..., Any]) -> Callable[..., Any]:
     try:
         inspect.signature(metric).bind(None, None, None)
     except TypeError:
-        return lambda example, prediction, _trace=None: metric(example, prediction)
+        return wraps(metric)(lambda example, prediction, _trace=None: metric(example, prediction))
     return metric

@@ -18,7 +18,7 @@ from typing import Any
 import dspy
 
 from meshnode import account
-from meshnode.core.text.suggestions import other_case
+from meshnode.core.serialization import unpack
 from meshnode.core.user_types import allow_types_from
 from meshnode.errors import InvalidInput, UnknownMethod
 from meshnode.evaluation.table_export import plain
@@ -36,6 +36,9 @@ from meshnode.integrations.dspy.lm_serialization import (
     without_connection,
 )
 from meshnode.integrations.dspy.nearest import take_retrieval, with_nearest
+from meshnode.integrations.dspy.predictions import run_example, stored_prediction
+from meshnode.integrations.dspy.predictor_inputs import convert_predictor_inputs
+from meshnode.integrations.dspy.program_types import PRIVILEGED, ProgramTypes, TypedExample
 from meshnode.integrations.dspy.recording import (
     FailureCallback,
     MetricsUsageTracker,
@@ -45,6 +48,7 @@ from meshnode.integrations.dspy.recording import (
 )
 from meshnode.integrations.dspy.settings import read as read_settings
 from meshnode.integrations.dspy.structure import classes_of, held_models, named_predictors
+from meshnode.integrations.dspy.typed_values import is_plain
 from meshnode.integrations.dspy_metering import why_unmetered
 from meshnode.integrations.dspy_provider import PREFIX, SETTING, metering_node
 from meshnode.integrations.dspy_requests import OBSERVER_SETTING, redirected
@@ -56,13 +60,11 @@ from meshnode.programs.app import App
 from meshnode.programs.isolation.program_copies import Built, register_copied_classes
 from meshnode.programs.nearest_demos import NearestIndex
 from meshnode.programs.script_state import Snapshot, require_same
-from meshnode.programs.tasks.observation import current_observer, fact
+from meshnode.programs.tasks.observation import current_observer, current_options, fact
 from meshnode.programs.tasks.ownership import current_owner
 
 CALL = "mesh.dspy.call"
 REPLY = "mesh.dspy.reply"
-#: Special arguments of `dspy.Predict`. Only "config" is allowed, and only with sampling settings.
-PRIVILEGED = ("signature", "demos", "config", "lm", "new_signature", "_trace")
 _CALL = {"args", "kwargs", "lm", "adapter", "async", "settings"}
 #: Caller-owned attributes; user-defined DSPy settings; record callbacks; the state of a job's script.
 _OPTIONAL_KEYS = {"held", "own", "events", "snapshots"}
@@ -92,6 +94,7 @@ class ServedProgram:
                 _recorded(lm)
         for predictor in named_predictors(module).values():
             _recorded(predictor.lm)
+        convert_predictor_inputs()
         self._models = models
         self._metrics = metrics
         self._keeps = keeps
@@ -103,6 +106,7 @@ class ServedProgram:
         self._built = built
         self._module = built.program  # only inspected, unless the worker's calls share one instance
         self._classes = classes_of(self._module)
+        self._types = ProgramTypes(self._module, self._classes)
 
     def with_state(self, data: bytes) -> Callable[[Mapping[str, Any]], Any]:
         """Return a copy with this state applied. Raises InvalidInput or AppError."""
@@ -125,8 +129,7 @@ class ServedProgram:
         served._take(self._built.variant(change, dspy.Module))
         if wanted is None:
             return served
-        helpers = served._inputs_of, served._minimal_context
-        whole = demos.BootstrappedProgram(served._module, wanted, self._metrics, *helpers)
+        whole = demos.BootstrappedProgram(served._module, wanted, self._metrics, served._types, served._minimal_context)
         attempts = served._built.around(whole)
         return lambda inputs: attempts.fresh()(inputs)
 
@@ -152,7 +155,7 @@ class ServedProgram:
 
     def find_inputs(self) -> list[str]:
         """Return the fields of an example that the program takes."""
-        return list(self._takes())
+        return list(self._types.takes)
 
     def find_demos(self) -> list[Any]:
         """Return the demos that the program was built with, as JSON values."""
@@ -187,9 +190,21 @@ class ServedProgram:
                 list(one.signature.output_fields),
                 str(getattr(one.lm or default, "model", "")).removeprefix(PREFIX),
                 len(one.signature.instructions) + len(dspy.ChatAdapter().format_field_description(one.signature)),
+                any(
+                    not is_plain(field.annotation) and field.annotation is not dspy.Reasoning
+                    for field in one.signature.fields.values()
+                ),
             )
             for name, one in named_predictors(self._module).items()
         ]
+
+    def as_demos(self, examples: list[bytes]) -> list[tuple[dict[str, Any], bytes | None]]:
+        """Apply `TypedExample.as_demo` to packed (fields, original) pairs. Raises InvalidInput."""
+        return [TypedExample(self._types, *unpack(one)).as_demo() for one in examples]
+
+    def with_types(self, prediction: Mapping[str, Any]) -> Mapping[str, Any]:
+        """Prepare a stored prediction for a metric."""
+        return stored_prediction(self._types, prediction)
 
     def _fresh(self) -> Any:
         return self._module if self._keeps == "worker" else self._built.fresh()
@@ -198,8 +213,10 @@ class ServedProgram:
         """Run one task."""
         if inputs.keys() == {CALL}:
             return self._serve(inputs[CALL])
-        given = self._inputs_of(inputs)
-        if not given and (wanted := self._required()):
+        example = TypedExample(self._types, inputs, current_options().original)
+        given = {name: inputs[column] for name, column in example.columns.items()}
+        wanted = [name for name, is_required in self._types.takes.items() if is_required]
+        if wanted and not given:
             # DSPy would only warn, then call the model without inputs.
             there = ", ".join(map(str, inputs)) or "nothing"
             raise LookupError(
@@ -209,7 +226,7 @@ class ServedProgram:
         with self._minimal_context():
             module = self._fresh() if self._nearest is None else with_nearest(self._fresh(), self._nearest, given)
             try:
-                return as_mapping(module(**given))
+                return run_example(self._types, module, example)
             finally:
                 _report_steps(module)
 
@@ -288,38 +305,6 @@ class ServedProgram:
 
     def _default_model(self) -> Any:
         return self._models[0].copy() if self._models else dspy.settings.lm
-
-    def _inputs_of(self, example: Mapping[str, Any]) -> dict[str, Any]:
-        """The fields of an example that the program takes. A column may differ from an input in letter case."""
-        names = self._takes()
-        given = {name: value for name, value in example.items() if name in names}
-        others = example.keys() - given.keys()
-        return given | {name: example[one] for name in names if name not in given and (one := other_case(name, others))}
-
-    def _required(self) -> list[str]:
-        """Return the names of the required inputs."""
-        return [name for name, is_required in self._takes().items() if is_required]
-
-    def _takes(self) -> dict[str, bool]:
-        """Map each input name to whether it is required."""
-        parameters = inspect.signature(type(self._module).forward).parameters.values()
-        named = [p for p in parameters if p.kind in (p.POSITIONAL_OR_KEYWORD, p.KEYWORD_ONLY) and p.name != "self"]
-        names = {p.name: p.default is p.empty for p in named}
-        if any(p.kind is p.VAR_KEYWORD for p in parameters):
-            signatures = [predictor.signature for predictor in named_predictors(self._module).values()]
-            outputs = {name for signature in signatures for name in signature.output_fields}
-            fields = {name: field for signature in signatures for name, field in signature.input_fields.items()}
-            names |= {name: field.is_required() for name, field in fields.items() if name not in outputs}
-        return {name: is_required for name, is_required in names.items() if name not in PRIVILEGED}
-
-
-def as_mapping(prediction: Any) -> dict[str, Any]:
-    """A prediction's fields as plain values, for a metric that runs on the node. Raises TypeError if it has none."""
-    if isinstance(prediction, dspy.Example):
-        return dict(prediction.toDict())
-    if isinstance(prediction, Mapping):
-        return dict(prediction)
-    raise TypeError(f"the program returned a {type(prediction).__name__}; return a dspy.Prediction")
 
 
 def _report_steps(module: Any) -> None:

@@ -235,9 +235,7 @@ class CandidateRunner:
         if first is not None and BOOTSTRAPPED in first.prediction:
             made: list[Any] = [row.prediction if row else {} for row in await run(examples, teacher, NO_METRIC)]
             return [
-                _Attempt(
-                    teacher_score(task.metric, None, one), self._as_proposed(one[BOOTSTRAPPED]), one.get(TRACED, ())
-                )
+                _Attempt(teacher_score(one), self._as_proposed(one[BOOTSTRAPPED]), one.get(TRACED, ()))
                 if one.get(BOOTSTRAPPED)
                 else None
                 for one in made

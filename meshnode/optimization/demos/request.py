@@ -17,6 +17,7 @@ from meshnode.core.text.json_text import from_json, to_common_json
 from meshnode.core.text.suggestions import other_case
 from meshnode.errors import InvalidInput
 from meshnode.evaluation.budget_check import inspect_program, needs_budget_check
+from meshnode.evaluation.dataset import original_of
 from meshnode.evaluation.options import (
     FLAG,
     FUNCTION,
@@ -211,14 +212,16 @@ async def prepare(
     return PreparedRun(KIND, program, identity, details)
 
 
-def renamed(examples: Sequence[Mapping[str, Any]], columns: Mapping[str, str]) -> list[dict[str, Any]]:
+def renamed(examples: Sequence[Mapping[str, Any]], columns: Mapping[str, str]) -> Sequence[Mapping[str, Any]]:
     """Return the examples with the program's names for these columns, because DSPy matches a demo's fields exactly."""
+    if not columns:
+        return examples
     return [{columns.get(name, name): value for name, value in one.items()} for one in examples]
 
 
 def sampled(examples: Sequence[Mapping[str, Any]], seed: int) -> Sequence[Mapping[str, Any]]:
     """Return the examples, or a random sample of them if they do not fit in one message."""
-    sizes = [len(json.dumps(from_json(demo_json(one)))) + 2 for one in examples]
+    sizes = [len(json.dumps(from_json(demo_json(one)))) + 2 + len(original_of(one) or b"") for one in examples]
     order, left, taken = random.Random(seed).sample(range(len(sizes)), len(sizes)), MAX_DATA_BYTES, []
     for index in order:
         if sizes[index] <= left:

@@ -55,6 +55,7 @@ class RoundSpec(msgspec.Struct, frozen=True):
     slots: each validator's, when the round opened; empty if one has such a release, and then no run is handed over.
     runs_ahead: idle slots may make runs that the search does not want yet.
     affordable: with is_auto, the examples that a budget allows the list and the scoring set together; 0 for all.
+    originals: those that the examples have (`dataset.original_of`), by `round_data.example_digest`.
     """
 
     round_id: str
@@ -85,3 +86,4 @@ class RoundSpec(msgspec.Struct, frozen=True):
     slots: Mapping[str, int] = {}
     runs_ahead: bool = False
     affordable: int = 0
+    originals: Mapping[bytes, bytes] = {}

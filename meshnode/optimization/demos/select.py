@@ -147,7 +147,7 @@ class Demos:
     ) -> Selection:
         async with self._scope(program, options) as (mesh, completed):
             request = selection_request(program, {**given, **completed})
-            examples = [dict(example) for example in await read_all(train)]
+            examples = await read_all(train)
             described = await describe_program(mesh, program, request)
             prepared = await prepare(mesh, program, examples, request, described)
             host = Host(mesh, self._mesh_id(), self._weights_in(), self._board, self._participation.memory_of)
@@ -159,7 +159,7 @@ class Demos:
                     SelectionRun(host, program, described, request, settings, run, started), examples
                 )
 
-    async def _execute(self, selection: SelectionRun, examples: list[dict[str, Any]]) -> Selection:
+    async def _execute(self, selection: SelectionRun, examples: list[Mapping[str, Any]]) -> Selection:
         scope = self._attached[selection.id] = asyncio.timeout(None)
         try:
             async with scope:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from functools import wraps
 from typing import Any
 
 from consensus.selection.candidates import fields_of
@@ -25,8 +26,19 @@ def teacher_keys(metric: str | Metric, threshold: float | None, labeled: Sequenc
     return {BOOTSTRAP: options}
 
 
-def teacher_score(metric: str | Metric, example: Any, response: Mapping[str, Any]) -> Any:
-    """Return the score of a teacher's run. The worker has already applied a named metric."""
+def teacher_score(response: Mapping[str, Any]) -> float:
+    """Return the score that a named metric has given a teacher's run."""
+    return float(response.get(SCORED, 1.0))  # earlier releases return only the demos that they accept
+
+
+def teacher_metric(metric: str | Metric) -> Metric:
+    """Return the metric of a teacher's runs. The worker has already applied a named one."""
     if isinstance(metric, str):
-        return response.get(SCORED, 1.0)  # earlier releases return only the demos that they accept
-    return metric(example, as_fields(response.get(PREDICTED, response)))  # an outage probe is an ordinary run
+        return lambda _, response: teacher_score(response)
+
+    @wraps(metric)
+    def score(example: Any, response: Any) -> Any:
+        is_teachers = isinstance(response, Mapping) and PREDICTED in response  # an outage probe is an ordinary run
+        return metric(example, as_fields(response[PREDICTED]) if is_teachers else response)
+
+    return score

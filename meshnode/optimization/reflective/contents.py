@@ -7,11 +7,11 @@ import re
 from collections.abc import Mapping
 from typing import Any
 
+from meshnode.core.text.media import DATA_URL, unformatted
 from meshnode.evaluation.results import plain
 
 _SIGNATURES = {b"\x89PNG": "png", b"\xff\xd8\xff": "jpeg", b"GIF8": "gif"}
 _BARE_IMAGE = re.compile(r"(?:iVBORw0KGg|/9j/|R0lGOD)[A-Za-z0-9+/=\s]{64,}")
-_DATA_URL = re.compile(r"data:([\w.+-]+/[\w.+-]+);base64,[A-Za-z0-9+/=]+")
 _IMAGE_LINK = re.compile(r"https?://\S+\.(?:png|jpe?g|gif|webp)(?:\?\S*)?", re.IGNORECASE)
 _IMAGE_REPR = re.compile(r"Image\(url='(https?://[^']+)'\)")  # a step's record of a linked `dspy.Image`
 _THINKING = re.compile(r"<(/?)(?:think|thinking|thought|reasoning)>")
@@ -24,7 +24,7 @@ def image_url(value: Any) -> str | None:
     if isinstance(value, str):
         if found := _IMAGE_REPR.fullmatch(value):
             return found[1]
-        if (value.startswith("data:image/") and _DATA_URL.fullmatch(value)) or _IMAGE_LINK.fullmatch(value):
+        if (value.startswith("data:image/") and DATA_URL.fullmatch(value)) or _IMAGE_LINK.fullmatch(value):
             return value
         if _BARE_IMAGE.fullmatch(value):
             return _as_data_url(base64.b64decode("".join(value.split())[:8]), "".join(value.split()))
@@ -38,6 +38,8 @@ def _as_data_url(start: bytes, encoded: str) -> str | None:
 
 def without_media(value: Any, images: list[str]) -> Any:
     """Return a value in JSON's types, with a label for each picture or file. Adds new pictures' URLs to `images`."""
+    if isinstance(value, str):
+        value = unformatted(value)
     if (url := image_url(value)) is not None:
         if url not in images:
             images.append(url)
@@ -47,7 +49,7 @@ def without_media(value: Any, images: list[str]) -> Any:
     if isinstance(value, list | tuple):
         return [without_media(inner, images) for inner in value]
     if isinstance(value, str):
-        return _DATA_URL.sub(lambda found: f"[{found[1]} data]", value)
+        return DATA_URL.sub(lambda found: f"[{found[1]} data]", value)
     return f"[{len(value)} bytes]" if isinstance(value, bytes) else plain(value)
 
 

@@ -18,6 +18,8 @@ SAMPLING = frozenset({
     "temperature", "max_tokens", "max_completion_tokens", "top_p", "top_k", "min_p", "n", "stop", "seed",
     "presence_penalty", "frequency_penalty", "rollout_id", "logprobs", "top_logprobs", "reasoning_effort", "verbosity",
 })  # fmt: skip
+AS_DEMOS = "as_demos"  # with `finds_budget_gaps`, the input and the output of `optimization.typed_demos`
+TYPES_LEVEL = 3  # the protocol level from which a node gives values the types of a DSPy signature
 MAX_FACTS = 500  # per task
 
 #: Something that a result depends on: its kind, its name and its value as JSON.
@@ -32,6 +34,8 @@ class TaskOptions(msgspec.Struct, array_like=True, frozen=True):
     instead of running the program. is_probe: the task repeats an example that has already succeeded. rebuild: call the
     program's builder again. finds_budget_gaps: only build it, and return `Programs.describe`. traced: add the metric's
     feedback to its steps. batch: further packed (example, prediction) pairs to score; see `TaskReply.batch`.
+    original: see `ProgramAdapter.original_of`. returns_objects: see `TaskReply.objects`. keeps_enums: the caller knows
+    an app's types; otherwise a DSPy program's enum members are returned as their values.
     """
 
     model: str = ""
@@ -44,6 +48,9 @@ class TaskOptions(msgspec.Struct, array_like=True, frozen=True):
     finds_budget_gaps: bool = False
     traced: bool = False
     batch: tuple[tuple[bytes, bytes], ...] = ()
+    original: bytes | None = None
+    returns_objects: bool = False
+    keeps_enums: bool = False
 
 
 def fact(kind: str, name: str, value: Any) -> Fact:
@@ -59,6 +66,7 @@ class TaskObserver:
     """
 
     def __init__(self, options: TaskOptions) -> None:
+        self.options = options
         self.model = options.model
         self.cache = options.cache
         self.facts: dict[Fact, None] = {}
@@ -147,3 +155,9 @@ def applying_cache_option(run_id: str, options: TaskOptions | None) -> Iterator[
         uncached_runs[run_id] -= 1
         if not uncached_runs[run_id]:
             del uncached_runs[run_id]
+
+
+def current_options() -> TaskOptions:
+    """Return the options of the task that runs in this context."""
+    observer = current_observer.get()
+    return TaskOptions() if observer is None else observer.options

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import msgspec
 
 from meshnode.account import Account
@@ -103,6 +105,18 @@ class Observed(msgspec.Struct, array_like=True, frozen=True):
     cached: bool = False
 
 
+class TypedPrediction(dict[str, Any]):
+    """The plain fields of a prediction, from a program whose library gives its metrics typed objects."""
+
+    def objects(self, example: Any) -> tuple[Any, Any, Any]:
+        """Return the example's plain fields as they were given, the typed example, and what the program returned."""
+        raise NotImplementedError
+
+    def packed_objects(self, example: Any) -> bytes:
+        """Serialize `objects` for `TaskReply.objects`."""
+        raise NotImplementedError
+
+
 class TaskReply(msgspec.Struct, array_like=True, frozen=True):
     """The result of one task.
 
@@ -113,6 +127,7 @@ class TaskReply(msgspec.Struct, array_like=True, frozen=True):
     has_timed_out: `error` is the task's timeout, which is raised instead if nothing else is known.
     warnings: how the run differs from plain Python. is_paid: its model requests cost money.
     batch: for the first pairs of `TaskOptions.batch`, as many as it had time for; None where a metric raised.
+    objects: the typed example and prediction for a metric in the caller, if requested; see `ProgramAdapter.restorer`.
     """
 
     prediction: bytes = b""
@@ -130,3 +145,4 @@ class TaskReply(msgspec.Struct, array_like=True, frozen=True):
     warnings: tuple[str, ...] = ()
     is_paid: bool = False
     batch: tuple[BatchScore | None, ...] = ()
+    objects: bytes = b""

@@ -1,0 +1,123 @@
+"""Pairs the plain fields of a prediction with the objects that its metric gets in plain DSPy."""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+from typing import Any
+
+import dspy
+from pydantic import BaseModel
+
+from meshnode.core.serialization import pack, unpack
+from meshnode.evaluation.metrics.arguments import RETURN_VALUE
+from meshnode.integrations.dspy.codec import Classes, decode, encode_lossy, fields_of
+from meshnode.integrations.dspy.originals import classes_known_to
+from meshnode.integrations.dspy.predictor_inputs import convert_predictor_inputs
+from meshnode.integrations.dspy.program_types import ProgramTypes, TypedExample, typed_fields, types_of
+from meshnode.programs.tasks.observation import current_options
+from meshnode.programs.tasks.result import TypedPrediction
+from meshnode.programs.tasks.value_views import without_views
+
+
+class DspyPrediction(TypedPrediction):
+    """The result of a run in this worker. value: what it returned. observed: see `TypedExample.as_dspy`."""
+
+    def __init__(self, fields: Mapping[str, Any], value: Any, types: ProgramTypes, observed: Mapping[str, Any]) -> None:
+        super().__init__(fields)
+        self._value = value
+        self._types = types
+        self._observed = observed
+        self._original = current_options().original
+
+    def inside(self, others: Mapping[str, Any], name: str) -> DspyPrediction:
+        """Return a prediction that has this one as a field."""
+        return DspyPrediction({**others, name: dict(self)}, {name: self._value}, self._types, self._observed)
+
+    def objects(self, example: Any) -> tuple[Any, Any, Any]:
+        """Type the example again, because the program may have changed its inputs."""
+        typed = TypedExample(self._types, example, self._original)
+        return typed.plain, typed.as_dspy(self._observed), self._value
+
+    def packed_objects(self, example: Any) -> bytes:
+        """Serialize the objects. One that cannot be sent is left to its plain field."""
+        return pack(encode_lossy(list(self.objects(example)), {}, None, "", []))
+
+
+class _Rebuilt(TypedPrediction):
+    def __init__(self, fields: Mapping[str, Any], objects: Sequence[Any]) -> None:
+        super().__init__(fields)
+        self._objects = objects
+
+    def objects(self, example: Any) -> tuple[Any, Any, Any]:
+        del example
+        plain, typed, value = self._objects
+        return plain, typed, value
+
+
+def run_example(types: ProgramTypes, module: Any, example: TypedExample) -> DspyPrediction:
+    """Run a copy of a program."""
+    value = without_views(example.run(module))
+    if isinstance(value, dspy.Example):
+        for name, field in fields_of(value).items():
+            value[name] = without_views(field)
+    predicted = dict(value) if isinstance(value, dspy.Example | Mapping) else {}
+    return DspyPrediction(_plain_fields(value), value, types, types_of(predicted) | example.passed_as)
+
+
+def _plain_fields(value: Any) -> dict[str, Any]:
+    """Return the fields that a run stores for whatever `forward` has returned."""
+    if isinstance(value, Mapping):
+        fields = dict(value)
+    else:
+        fields = (value if isinstance(value, dspy.Example) else dspy.Example({RETURN_VALUE: value})).toDict()
+    return fields if current_options().keeps_enums else _without_enums(fields)
+
+
+def stored_prediction(types: ProgramTypes, fields: Mapping[str, Any]) -> DspyPrediction:
+    """Give the fields of an earlier run their types again."""
+    predicted = typed_fields(fields, _matching_models(fields, types.classes) | types.fields, types.tools)
+    return DspyPrediction(fields, _as_returned(predicted), types, types_of(predicted))
+
+
+def restorer(metrics: Sequence[Any]) -> Callable[[Any, Any, bytes], Any]:
+    """See `ProgramAdapter.restorer`."""
+    convert_predictor_inputs()  # a judge may be given views
+    return partial(_restored, classes_known_to(metrics))
+
+
+def _restored(classes: Classes, example: Any, fields: Any, objects: bytes) -> Any:
+    if objects:
+        return _Rebuilt(fields, decode(unpack(objects), classes, strict=False))
+    predicted = typed_fields(fields, _matching_models(fields, classes), [])
+    if not (kinds := types_of(predicted)):
+        return fields
+    typed = dspy.Example(typed_fields(example, _matching_models(example, classes) | kinds, []))
+    return _Rebuilt(fields, [example, typed, _as_returned(predicted)])
+
+
+def _as_returned(fields: dict[str, Any]) -> Any:
+    if fields.keys() == {RETURN_VALUE}:
+        return fields[RETURN_VALUE]
+    return dspy.Prediction.from_completions([fields])
+
+
+def _matching_models(fields: Mapping[str, Any], classes: Classes) -> dict[str, Any]:
+    """Return the annotations of the values that have exactly the fields of a known model."""
+    models = [kind for kind in classes.values() if isinstance(kind, type) and issubclass(kind, BaseModel)]
+    found = {}
+    for name, value in fields.items():
+        first = value[0] if isinstance(value, list) and value else value
+        for kind in models if isinstance(first, dict) and first else ():
+            if kind.model_fields.keys() == first.keys():
+                found[name] = kind | list.__class_getitem__(kind)
+    return found
+
+
+def _without_enums(value: Any) -> Any:
+    if type(value) is dict:
+        return {_without_enums(key): _without_enums(item) for key, item in value.items()}
+    if type(value) is list:
+        return list(map(_without_enums, value))
+    return value.value if isinstance(value, enum.Enum) else value
