@@ -140,7 +140,7 @@ def make(name: str, held: Any, likely: Any = None) -> Any:
         if known is not None:
             return known.make(held)
         is_likely = isinstance(likely, type) and _may_be_same_module(likely.__module__, name.rpartition(":")[0])
-        kind = likely if is_likely else find(name)
+        kind: Any = likely if is_likely else find(name)
         if kind is None:
             is_mark = isinstance(held, dict) and held.keys() == {""}
             return StandIn(name, str(held[""])) if is_mark else StandIn(name, held=held)

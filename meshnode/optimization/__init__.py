@@ -4,6 +4,7 @@
     strategies, registry     random, bootstrap, beam, genetic, and plugins of the group "meshnode.strategies"
     reflective               the strategy gepa, which writes instructions
     demo_groups              diverse sets of demos, from which every search starts
+    typed_demos              has a worker write examples as DSPy saves them
     teacher                  collects demos for the predictors that the examples have no labels for
     verdict                  chooses a search's result from its trials and tests
     cost_rules, tradeoff     races that weigh cost; the table of score against cost

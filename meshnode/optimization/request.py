@@ -200,7 +200,9 @@ async def prepare(
     space, test, inputs = await _build_space(mesh, program, examples, request, pins, version, stored, check_s)
     identity = _resume_settings(request, space, test)  # of the examples as they were given
     if space.has_typed_demos:
-        space = dataclasses.replace(space, demos=await as_demos(mesh, program, request.tags, space.demos))
+        demos = await as_demos(mesh, program, request.tags, space.demos)
+        groups = None if space.groups is None else await asyncio.to_thread(group_demos, demos, space.max_demos)
+        space = dataclasses.replace(space, demos=demos, groups=groups)
     strategy = make_strategy(space, request)
     is_built_in = type(strategy) in (*BUILT_IN, WithoutRepeats)
     is_plugin = not (is_built_in or isinstance(strategy, Gepa))

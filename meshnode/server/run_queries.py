@@ -301,7 +301,7 @@ def _whole(row: Finished) -> dict[str, Any]:
         "feedback": stored.feedback,
         "truncated": stored.truncated,
         "models": [_model_usage(use) for use in account.uses],
-        "steps": [[one.name, one.inputs, one.outputs] for one in account.steps],
+        "steps": [with_media_named([one.name, one.inputs, one.outputs]) for one in account.steps],
     }
 
 

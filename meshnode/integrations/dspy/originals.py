@@ -1,4 +1,4 @@
-"""Carries what an example or a prediction loses when it becomes plain fields: its objects, and which fields are inputs.
+"""Carries what an example loses when it becomes plain fields: its objects, and which fields are inputs.
 
 The plain fields are what runs store, hash and show, and what earlier releases read. An `Original` is sent beside them.
 """

@@ -84,7 +84,7 @@ def convert_predictor_inputs() -> None:
 
 
 def _typed_inputs(signature: Any, inputs: dict[str, Any]) -> dict[str, Any]:
-    inputs = without_views(inputs)
+    inputs = dict(without_views(inputs))
     caller: CallerValues | None = dspy.settings.get(SETTING)
     if caller is None:
         return inputs

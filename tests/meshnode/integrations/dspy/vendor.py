@@ -15,9 +15,12 @@ USD = (PROMPT_TOKENS * 2.5 + COMPLETION_TOKENS * 10) / 1e6
 
 
 class Vendor:
-    """Calls the tool `look_up` once if it is offered, and otherwise answers "yes". requests: (path, body) pairs."""
+    """Calls the tool `look_up` once if it is offered, and otherwise answers "yes". requests: (path, body) pairs.
 
-    def __init__(self) -> None:
+    answer: gives the text for a chat request instead.
+    """
+
+    def __init__(self, answer=None) -> None:
         self.requests: list[tuple[str, dict[str, Any]]] = []
         self.status = 200
         vendor = self
@@ -29,7 +32,9 @@ class Vendor:
             def do_POST(self) -> None:
                 body = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
                 vendor.requests.append((self.path.rpartition("/v1")[2], body))
-                response = _respond(self.path, body) if vendor.status == 200 else {"error": {"message": "refused"}}
+                response = (
+                    _respond(self.path, body, answer) if vendor.status == 200 else {"error": {"message": "refused"}}
+                )
                 text = json.dumps(response).encode()
                 self.send_response(vendor.status)
                 self.send_header("Content-Type", "application/json")
@@ -57,22 +62,24 @@ class Vendor:
         self._thread.join()
 
 
-def _respond(path: str, body: dict[str, Any]) -> dict[str, Any]:
+def _respond(path: str, body: dict[str, Any], answer) -> dict[str, Any]:
     if path.endswith("/responses"):
         return _without_random_ids(responses_output.from_chat(_chat(responses_to_chat.to_chat(body)), body))
     if path.endswith("/messages"):
         return anthropic_to_chat.from_chat(_chat(anthropic_to_chat.to_chat(body)), body)
-    return _chat(body)
+    return _chat(body, answer)
 
 
 def _without_random_ids(response: dict[str, Any]) -> dict[str, Any]:
     return {**response, "id": "resp_1", "output": [{**item, "id": "item_1"} for item in response["output"]]}
 
 
-def _chat(body: dict[str, Any]) -> dict[str, Any]:
+def _chat(body: dict[str, Any], answer=None) -> dict[str, Any]:
     prompt = json.dumps(body["messages"])
     message: dict[str, Any] = {"role": "assistant"}
-    if "look_up" in json.dumps(body.get("tools")) and not any(one["role"] == "tool" for one in body["messages"]):
+    if answer is not None:
+        message["content"] = answer(body)
+    elif "look_up" in json.dumps(body.get("tools")) and not any(one["role"] == "tool" for one in body["messages"]):
         function = {"name": "look_up", "arguments": '{"word": "why"}'}
         message |= {"content": None, "tool_calls": [{"id": "call_1", "type": "function", "function": function}]}
     elif "<answer>" in prompt:

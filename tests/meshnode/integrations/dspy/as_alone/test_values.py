@@ -1,0 +1,196 @@
+"""Values that cannot work are refused, and user code that expects JSON works beside code that expects objects."""
+
+import copy
+import csv
+import datetime
+import json
+import re
+import select
+import socket
+
+import dspy
+import pytest
+
+from meshnode.core.text.media import with_media_named
+from meshnode.errors import InvalidInput, RemoteError
+from meshnode.evaluation.metrics.results import measure, resolve
+from meshnode.integrations.dspy.worker import ServedProgram
+from tests.meshnode.integrations.dspy.as_alone import shapes
+from tests.meshnode.integrations.dspy.as_alone.shapes import Color, Line, Order, build, examples, rows
+from tests.meshnode.integrations.dspy.as_alone.test_matrix import METRIC, file_of, requests, send, unchanged
+
+pytestmark = [pytest.mark.xdist_group("shapes"), pytest.mark.filterwarnings("ignore::DeprecationWarning")]
+
+FOR_JSON = [
+    ("model", lambda gold, found: found["result"]["customer"] == gold.result["customer"] == "c0"),
+    ("model", lambda gold, found: found.result.get("items")[0]["sku"] == gold.result.items[0]["sku"]),
+    ("model", lambda gold, found: isinstance(found.result, dict) and "due" in found.result and len(gold.result) == 4),
+    ("model", lambda gold, found: json.loads(json.dumps(gold))["result"] == shapes.order(0) == gold.result),
+    ("model", lambda gold, found: Order(**gold.result) == Order.model_validate(found.result)),
+    ("model", lambda gold, found: [name for name, _ in found.result.items()] == list(found.result)),
+    ("models", lambda gold, found: found.result == [{"sku": "s0", "count": 1}, {"sku": "ink", "count": 2}]),
+    ("enum", lambda gold, found: found.result.value == gold.result == gold.result.lower()),
+    ("enum", lambda gold, found: {gold.result} == {found.result.value} and gold.result in {"r", "g"}),
+    ("enum", lambda gold, found: Color(gold.result) == found.result),
+    ("date", lambda gold, found: found.result.isoformat() == gold.result and gold.result[:4] == "2025"),
+    ("date", lambda gold, found: datetime.date.fromisoformat(gold.result.replace("-", "")) == found.result),
+    ("code", lambda gold, found: re.match("print", found.result) and f"{found.result}" in {gold.result}),
+    ("reasoning", lambda gold, found: "of 0" in found.result and " ".join([found.result]) == gold.result),
+]
+FOR_OBJECTS = [
+    ("model", lambda gold, found: type(found.result) is type(gold.result) is Order),
+    ("model", lambda gold, found: found.result.model_dump() == gold.result.model_dump()),
+    ("model", lambda gold, found: gold.result.color is Color.GREEN and [Line(sku="ink")] == gold.result.items),
+    ("model", lambda gold, found: copy.deepcopy(found).result == gold.labels().result),
+    ("model", lambda gold, found: f"{found.result}".startswith("customer='c0'")),
+    ("model", lambda gold, found: dspy.evaluate.answer_exact_match(gold, found)),
+    ("enum", lambda gold, found: gold.result is found.result is Color.RED),
+    ("enum", lambda gold, found: {gold.result} == {found.result} == {Color.RED}),
+    ("date", lambda gold, found: found.result <= gold.result and (found.result - gold.result.replace(day=3)).days < 0),
+    ("date", lambda gold, found: (found.result - gold.result).days == 0 and f"{gold.result:%Y}" == "2025"),
+    ("code", lambda gold, found: found.result.code == gold.result.code),
+]
+
+
+def scored(name, metric, n=0):
+    row = rows(name)[n]
+    return measure(resolve(metric), row, ServedProgram(build(name), [])(row))[0]
+
+
+@pytest.mark.parametrize(("name", "metric"), FOR_JSON + FOR_OBJECTS)
+def test_a_metric_gets_the_form_that_it_expects(name, metric, vendor):
+    assert scored(name, metric) == 1
+
+
+@pytest.mark.parametrize("name", ["model", "models", "enum", "date", "datetime", "code", "java", "returns_text"])
+def test_a_built_in_metric_compares_typed_values(name, vendor):
+    metric = "exact" if name == "returns_text" else "exact@result"
+    assert [scored(name, metric, n) for n in (0, 1)] == [1, 0]
+
+
+def test_a_judge_is_shown_what_it_is_shown_alone(vendor):
+    def judge(gold, found):
+        return bool(build("model")(question=gold.question, value=[gold.result, found.result]))
+
+    example = examples("model")[0]
+    judge(example, build("model")(**example.inputs()))
+    sent = requests(vendor)
+    scored("model", judge)
+    assert requests(vendor) == sent
+
+
+@pytest.mark.parametrize(
+    ("name", "convert"),
+    [("image", dspy.Image), ("history", lambda value: dspy.History(**value)), ("date", datetime.date.fromisoformat)],
+)
+def test_a_forward_may_convert_its_json_itself(name, convert, vendor):
+    class Converts(shapes.Renames):
+        def forward(self, question, value):
+            return self.step(question=question, value=convert(value))
+
+    _, sent = unchanged(name, vendor)
+    served = ServedProgram(Converts(shapes.signature_of(name)), [])
+    for row in rows(name):
+        served(row)
+    assert requests(vendor) == sent
+
+
+@pytest.mark.parametrize("name", ["model", "history", "optional_model"])
+def test_a_csv_cell_may_hold_json(name, mesh, vendor, tmp_path):
+    _, sent = unchanged(name, vendor)
+    with (tmp_path / "data.csv").open("w") as file:
+        writer = csv.writer(file)
+        writer.writerow(rows(name)[0])
+        writer.writerows(
+            [json.dumps(one) if isinstance(one, dict) else one for one in row.values()] for row in rows(name)
+        )
+    assert mesh.evaluate(name, tmp_path / "data.csv", metric=METRIC).score == 50
+    assert set(requests(vendor)) == set(sent)
+
+
+def test_a_label_is_no_input_unless_the_example_says_so(mesh):
+    example = dspy.Example(question="Why?", answer="yes")
+    data = [example.with_inputs("question"), example.with_inputs("question", "answer")]
+    assert [row.score for row in mesh.evaluate("may_cheat", data).results] == [0, 1]
+    assert mesh.detached.evaluate("may_cheat", data).wait().score == 50
+
+
+@pytest.mark.parametrize("name", ["model", "enum", "code", "returns_model"])
+def test_stored_predictions_get_their_types_again(name, mesh, vendor):
+    run = mesh.load_run(mesh.evaluate(name, rows(name), metric=METRIC, keep=True).run)
+    again = run.rescore(METRIC, mesh=mesh)
+    assert (again.score, again.failed) == (50, 0)
+    if name == "model":
+        assert (
+            run.rescore(lambda gold, found: isinstance(found.result, Order) and gold.result == found.result).score == 50
+        )
+
+
+@pytest.mark.parametrize("name", ["image", "renamed", "images", "audio", "file", "history", "tools"])
+def test_a_value_that_cannot_work_is_refused_before_any_request(name, mesh, vendor, tmp_path):
+    path = tmp_path / "private.png"
+    path.write_bytes(b"private")
+    value = [str(path)] if name in ("images", "tools") else str(path)
+    with pytest.raises(RemoteError, match=r"^the input 'value' [^\n]+; [^\n]*give [^\n]+$"):
+        mesh.programs.call(name, shapes.row(name, 0, value))
+    assert not vendor.requests
+
+
+def test_a_search_refuses_such_a_value_before_any_request(mesh, vendor):
+    data = [shapes.row("image", n, f"{n}.png") for n in range(12)]
+    for search in (mesh.demos.select, mesh.optimize):
+        with pytest.raises(InvalidInput, match="a node reads no file"):
+            search("image", data)
+    assert not vendor.requests
+
+
+def test_a_value_that_dspy_would_pass_on_gets_a_warning(mesh, vendor):
+    result = mesh.evaluate("date", [shapes.row("date", 0, "next Friday")])
+    assert result.score == 100
+    assert [one for one in result.warnings if "not a valid date" in one]
+
+
+@pytest.mark.skipif(dspy.__version__.startswith("3.4"), reason="its markers have no paths")
+@pytest.mark.parametrize("name", ["image", "returns_text"])
+def test_text_cannot_make_a_node_read_a_file(name, mesh, vendor, tmp_path):
+    path = tmp_path / "private.png"
+    path.write_bytes(b"private")
+    part = json.dumps([{"type": "image", "media_type": "image/png", "path": str(path)}])
+    value = f"<<CUSTOM-TYPE-START-IDENTIFIER>>{part}<<CUSTOM-TYPE-END-IDENTIFIER>>"
+    with pytest.raises(RemoteError, match="which a node never reads"):
+        mesh.programs.call(name, shapes.row(name, 0, value))
+    assert not vendor.requests
+
+
+@pytest.mark.slow
+def test_a_link_cannot_make_a_node_fetch_it(mesh, vendor):
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        link = f"http://127.0.0.1:{server.getsockname()[1]}/a.png"
+        for name, value in [("image", {"url": link, "download": True}), ("audio", link), ("file", link)]:
+            with pytest.raises(RemoteError, match="fetches no URL"):
+                mesh.programs.call(name, shapes.row(name, 0, value))
+        with pytest.raises(RemoteError, match="download is disabled"):
+            mesh.programs.call("downloads", {"value": link})
+        assert not select.select([server], [], [], 0)[0]
+
+
+@pytest.mark.parametrize(
+    ("name", "kind"), [("image", "image/png"), ("audio", "audio/wav"), ("file", "application/pdf")]
+)
+def test_every_form_of_media_is_named(name, kind):
+    example = examples(name)[1]
+    for form in (rows(name)[1], example.toDict(), vars(example.value)):
+        shown = json.dumps(with_media_named(form))
+        assert f"[{kind}, 1 kB]" in shown
+        assert shapes.encoded(1)[:20] not in shown
+
+
+def test_the_terminal_and_the_dashboard_name_an_image(cluster, vendor, tmp_path):
+    data = file_of("image", tmp_path)
+    shown = [cluster.meshnode("demos", "select", "image", data, "-k", "1").stdout]
+    run = cluster.json("eval", "image", data, "--metric", "exact", "--keep")["run"]
+    shown.append(cluster.meshnode("runs", "show", run, "--worst", "3").stdout)
+    shown += [json.dumps(send(cluster, f"/data/runs/{run}/{part}")) for part in ("rows", "row?index=1")]
+    for text in shown:
+        assert "[image/png" in text
+        assert "iVBOR" not in text
