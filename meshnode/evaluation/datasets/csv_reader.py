@@ -15,7 +15,6 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Literal
 
-from meshnode.core.text.csv_text import is_ambiguous, unmarked
 from meshnode.errors import InvalidInput
 from meshnode.evaluation.datasets.code_pages import warn_of_data
 from meshnode.evaluation.datasets.file_source import MAX_LINE_BYTES, Text
@@ -65,20 +64,7 @@ def read_table(text: Text, *, has_table_extension: bool, header: bool = True) ->
             raise InvalidInput(f"{text.name}, line {row.number}: {detail}; {_QUOTES}")
 
     rows = _rows(dialect, itertools.chain(sample[skipped:], lines), text.name, width, skipped + 1)
-    return examples_of(_without_markers(rows, text.name), text.name, header=header, width=width, check=check)
-
-
-def _without_markers(rows: Iterable[Row], name: str) -> Iterator[Row]:
-    """Remove the apostrophes that keep a spreadsheet from running text. Warns once if one may be a quote instead."""
-    has_warned = False
-    for row in rows:
-        if not has_warned and any(map(is_ambiguous, row.cells)):
-            warn_of_data(
-                f"{name}, line {row.number}: a cell's leading apostrophe is read as a quote; remove it if it only "
-                "marks the cell as text"
-            )
-            has_warned = True
-        yield row._replace(cells=list(map(unmarked, row.cells)))
+    return examples_of(rows, text.name, header=header, width=width, check=check)
 
 
 def _rows(dialect: _CsvDialect, lines: Iterable[str], name: str, width: int, number: int) -> Iterator[Row]:

@@ -1,4 +1,4 @@
-"""Every CSV that meshnode writes keeps text as text, and reads back unchanged."""
+"""Every CSV that meshnode writes keeps text as text."""
 
 import csv
 import io
@@ -6,7 +6,6 @@ import io
 import pytest
 
 from meshnode.evaluation.dataset import read_all
-from meshnode.evaluation.datasets.code_pages import DataWarning
 from meshnode.evaluation.stored_row import StoredRow
 from meshnode.evaluation.table_export import CsvLines
 from meshnode.jobs.sweeps.table import SweepMember, SweepStatus
@@ -23,9 +22,8 @@ MARKED = [
     "-inf",
     "-1_0",
     "-1+1",
-    "'=1",
 ]
-UNCHANGED = ["-5", "+1.5", "-.5", "-1e-05", "-1,234.50", "-0,5", "-5%", "a=b", "'tis", "'-5"]
+UNCHANGED = ["-5", "+1.5", "-.5", "-1e-05", "-1,234.50", "-0,5", "-5%", "a=b", "'tis", "'-5", "'=1"]
 
 
 def cells(text):
@@ -46,13 +44,6 @@ def test_each_writer_marks_formulas_in_headers_inputs_and_outputs(tmp_path, valu
     assert [line[0] for line in cells(sweep.to_csv())] == ["'-x", expected]
 
 
-async def test_an_exported_table_reads_back_as_the_same_examples(tmp_path):
-    examples = [{"question": "why", "@text": text} for text in (*MARKED, *UNCHANGED)]
-    assert await read_all(write(tmp_path / "out.csv", [(one, None) for one in examples])) == examples
-
-
-async def test_a_quotation_keeps_its_apostrophe_with_a_warning(tmp_path):
-    (path := tmp_path / "data.csv").write_text("question,answer\n'@' is called what?,at\n'-' too?,no\n")
-    with pytest.warns(DataWarning, match="line 2") as shown:
-        assert [one["question"] for one in await read_all(path)] == ["'@' is called what?", "'-' too?"]
-    assert len(shown) == 1
+async def test_a_data_set_keeps_its_apostrophes(tmp_path):
+    (path := tmp_path / "data.csv").write_text("question,answer\n'@' is called what?,at\n'=1+1,text\n")
+    assert [one["question"] for one in await read_all(path)] == ["'@' is called what?", "'=1+1"]
