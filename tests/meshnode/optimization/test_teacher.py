@@ -4,6 +4,7 @@ import pytest
 
 import meshnode
 from meshnode.cli.optimize.report import report
+from meshnode.node.core import listeners
 from meshnode.optimization import request
 from meshnode.optimization.estimate import estimate_optimization
 from tests.meshnode.nodes import Nodes
@@ -86,6 +87,27 @@ def test_the_first_step_gets_demos_and_a_resumed_run_pays_nothing(optimize, serv
     assert not shows_own_answer(server.prompts)
     again = optimize(program, **options, run=found.run)
     assert (again.state, again.evaluated) == (found.state, 0)
+
+
+def test_too_few_trials_for_a_teacher_are_reported(optimize):
+    [warning] = [one for one in optimize(max_trials=2).warnings if "teacher" in one]
+    assert "write_query" in warning
+    assert "allow at least 3 trials" in warning
+    assert "teacher" not in str(optimize(max_trials=3).warnings)
+
+
+@pytest.mark.slow
+async def test_an_older_node_that_prevents_a_teacher_is_reported(server, monkeypatch):
+    monkeypatch.setattr(listeners, "PROTOCOL_LEVEL", request.TEACHER_LEVEL - 1)
+    nodes = Nodes()
+    try:
+        node = await nodes.start("a", app=app, models={"small": {"base": server.base}}, workers=1)
+        attached = await node.optimize("search", SCORED, metric=graded, **OPTIONS)
+        detached = await (await node.detached.optimize("search", SCORED, **OPTIONS)).wait()
+    finally:
+        await nodes.close()
+    for found in (attached, detached):
+        assert "upgrade all nodes" in str(found.warnings)
 
 
 def test_a_metric_of_the_caller_judges_the_teacher(optimize):
