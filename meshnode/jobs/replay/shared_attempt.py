@@ -21,11 +21,14 @@ from meshnode.jobs.replay.attempt_gateway import AttemptGateway
 from meshnode.jobs.startup._meshnode_redirect import ECONOMY_VARIABLE, GATEWAY_VARIABLE
 from meshnode.mesh import Mesh, Request
 from meshnode.models.limits.run_budget import left_usd
+from meshnode.optimization.search_space import SEARCH_VERSION
 from meshnode.programs.tasks.model_requests import MAX_WAIT_S, REPORT_EVERY_S, TaskRequests, task_requests
+from meshnode.programs.tasks.run_context import SEARCH_VERSION_KEY
 from meshnode.storage.copies import Delta, Part
 
 READ_BYTES = 256 << 10
-SIZES_SEARCHES = b"sizes searches"  # the key of a decision that jobs of earlier releases lack
+#: The key of a decision that holds the job's search version. It is empty or missing in jobs of earlier releases.
+SIZES_SEARCHES = b"sizes searches"
 
 
 class JoinAttempt(Request[dict[str, str] | float], array_like=True, frozen=True):
@@ -76,7 +79,7 @@ class SharedAttempt:
     async def allow_sizing(self) -> None:
         """Let searches use samples from now on, unless the job has responses that may belong to a whole search."""
         if not self._gateway.report.recorded:
-            await self.exchange(ExchangeDecision(self._attempt.run_id, SIZES_SEARCHES, b""))
+            await self.exchange(ExchangeDecision(self._attempt.run_id, SIZES_SEARCHES, b"%d" % SEARCH_VERSION))
 
     def close(self) -> None:
         """End all streams."""
@@ -132,7 +135,10 @@ class SharedAttempt:
     async def _first_size(self, key: bytes, value: Any) -> Any:
         """See `JobSizes`."""
         run_id = self._attempt.run_id
-        if await self.exchange(ExchangeDecision(run_id, SIZES_SEARCHES)) is None:
+        version = await self.exchange(ExchangeDecision(run_id, SIZES_SEARCHES))
+        if key == SEARCH_VERSION_KEY.hex().encode():  # as `first_size` sends it
+            return int(version) if version else value
+        if version is None:
             return None
         value = await left_usd(self._mesh, run_id) if value is None else value
         stored = await self.exchange(ExchangeDecision(run_id, _numbered(key, self._sizes), msgspec.json.encode(value)))

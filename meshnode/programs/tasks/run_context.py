@@ -20,6 +20,8 @@ _NESTED = re.compile(r"(\d{8}-\d{6}-[0-9a-f]{6}|sweep-[0-9a-f]{10}\.\d+)/(.+)") 
 #: keys are numbered. The value None stands for the dollars left of the job's budget. Returns None if there is no
 #: budget, or if the job replays responses from a release that sized no search.
 JobSizes: TypeAlias = Callable[[bytes, Any], Awaitable[Any]]
+#: For this key, `JobSizes` returns the search version that the job started with, or else the given value.
+SEARCH_VERSION_KEY = b"search version"
 
 
 class EnclosingJob(Protocol):
