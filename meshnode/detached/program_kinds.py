@@ -129,6 +129,7 @@ async def _prepare_optimization(engine: Engine, submission: Submission) -> Prepa
         optimization.optimization_request(program, inputs.decode_options(stored)),
         name=request.name,
         budget_usd=request.budget_usd,
+        warnings=request.warnings,
     )
     examples, pins = await _as_stored(submission.examples), Pins(mesh, engine.variables)
     run = (await optimization.prepare(mesh, program, examples, as_stored, pins, version, check_s=BUILD_S)).run

@@ -12,6 +12,7 @@ from typing import Any
 import msgspec
 
 from channels.text import readable
+from meshnode.core.run_warnings import RunWarnings, warn
 from meshnode.errors import InvalidInput
 from meshnode.evaluation.budget_check import needs_budget_check, warn_of_budget_gaps
 from meshnode.evaluation.metrics.results import Metrics, as_list
@@ -33,7 +34,7 @@ PROMOTION = "promotion"  # the setting that holds the promoted version, if the r
 
 
 class RunRequest(msgspec.Struct, frozen=True, kw_only=True):
-    """The values of `RunOptions` and `AttachedOptions`, with their defaults."""
+    """The values of `RunOptions` and `AttachedOptions`, with their defaults. warnings: those of reading its state."""
 
     distributed: Distributed = "auto"
     tags: Mapping[str, str] = {}
@@ -45,6 +46,7 @@ class RunRequest(msgspec.Struct, frozen=True, kw_only=True):
     runs: Runs | str | None = None
     run: Any = None
     keep: bool = False
+    warnings: tuple[str, ...] = ()
 
 
 class EvaluationRequest(RunRequest, frozen=True, kw_only=True):
@@ -89,7 +91,9 @@ def evaluation_request(program: str, options: Mapping[str, Any]) -> EvaluationRe
     check_metrics(program, options.get("metric", "exact"))
     fields = normalized(validated("evaluate", EvaluateOptions, options, budget_means="budget_usd"))
     if fields.get("state") is not None:
-        fields["state"] = state_as_json(fields["state"])
+        with RunWarnings().as_current() as warnings:
+            fields["state"] = state_as_json(fields["state"])
+        fields["warnings"] = tuple(warnings)
     request = EvaluationRequest(**fields)
     if request.retry_failed and request.run is None:
         raise InvalidInput("retry_failed needs the run whose rows failed; pass run=RUN")
@@ -108,6 +112,7 @@ async def prepare(mesh: Mesh, program: str, request: EvaluationRequest, pins: Pi
 
     Raises InvalidInput, UnknownMethod (no such model) or NoLeader.
     """
+    warn(*request.warnings)
     state, is_new = request.state, request.run is None
     if pins and state is not None:
         check_values(state, pins.described())

@@ -86,20 +86,20 @@ async def call_program(
         raise InvalidInput(
             f"the inputs of {program!r} are a {type(inputs).__name__}; give them by name: {{'question': 'Why?'}}"
         )
-    version, data, digest = (
-        await current_promotion(mesh, program) if state is None else (None, state_as_json(state), "")
-    )
-    settings = Settings(
-        metric=_unscored,
-        distributed=distributed,
-        state=data,
-        tags=tags or {},
-        task_timeout_s=timeout_s,
-        retry_timeouts=False,
-    )
-    call = _SingleCall(mesh, program, [inputs], settings)
-    call.user = user
     with collect_warnings(log_once) as warnings:
+        version, data, digest = (
+            await current_promotion(mesh, program) if state is None else (None, state_as_json(state), "")
+        )
+        settings = Settings(
+            metric=_unscored,
+            distributed=distributed,
+            state=data,
+            tags=tags or {},
+            task_timeout_s=timeout_s,
+            retry_timeouts=False,
+        )
+        call = _SingleCall(mesh, program, [inputs], settings)
+        call.user = user
         result = await call.run()
     if on_warning is not None:
         for warning in warnings:

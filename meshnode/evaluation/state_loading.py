@@ -7,7 +7,6 @@ without the keys that were added for DSPy.
 
 from __future__ import annotations
 
-import hashlib
 import os
 from collections.abc import Mapping
 from pathlib import Path
@@ -19,10 +18,13 @@ from consensus.selection.agreement import Proof, check_proof
 from consensus.selection.candidates import fields_of
 from meshnode.core.decode_errors import UNDECODABLE
 from meshnode.core.node_identity import verify
-from meshnode.core.text.json_text import from_json, to_common_json, to_json
+from meshnode.core.run_warnings import warn
+from meshnode.core.text.json_text import from_json, to_json
 from meshnode.core.text.text_files import decode, path_of
 from meshnode.errors import InvalidInput
+from meshnode.evaluation.state_edits import FileNotes, differing_aspects, prompt_digests
 from meshnode.programs.adapters import adapter_for
+from meshnode.programs.dspy_state import predictors_in
 
 SELECTION = "meshnode_selection"  # in the metadata of a file from `demos select`
 OPTIMIZATION = "meshnode_optimization"  # in that of a DSPy program's file from `optimize`
@@ -31,21 +33,8 @@ _SELECTION_KEYS = frozenset({"demos", "scores", "digest", "decided"})
 _MARKS = [f'"{key}"'.encode() for key in ("certificate", "decided", SELECTION, OPTIMIZATION)]
 
 
-class FileNotes(msgspec.Struct, frozen=True):
-    """The part of a result file's metadata that its state is read by.
-
-    added: the keys that are only for DSPy. base: the state's keys that the file lacks, or has in DSPy's form.
-    models: each predictor's LM for the state's mesh model, as DSPy saves it. digests: see `prompt_digests`.
-    """
-
-    added: list[str] = []
-    base: dict[str, Any] = {}
-    models: dict[str, dict[str, Any]] = {}
-    digests: tuple[str, str] | None = None
-
-
 def state_as_json(given: Any) -> bytes:
-    """Return the state as JSON. Other bytes are not validated. Raises InvalidInput."""
+    """Return the state as JSON. Other bytes are not validated. Warns of one-sided edits. Raises InvalidInput."""
     data = _serialized(given)
     if not any(mark in data for mark in _MARKS):
         return data
@@ -58,24 +47,48 @@ def state_as_json(given: Any) -> bytes:
         state = {name: value for name, value in content.items() if name not in notes.added} | notes.base
     else:
         return data
-    own, for_dspy = prompt_digests(content, state)
-    if notes.digests is not None and notes.digests[0] == own and notes.digests[1] != for_dspy:
-        raise InvalidInput(
-            "only the part of the state that DSPy reads has been edited; load it in DSPy, and give the file that "
-            "`program.save` then writes"
-        )
+    _check_edits(content, state, notes)
+    if isinstance(given, str | os.PathLike):
+        _check_dspy_file(path_of(Path(given)), state, notes)
     return to_json(state)
 
 
-def prompt_digests(content: Mapping[str, Any], state: Mapping[str, Any]) -> tuple[str, str]:
-    """Hash the instructions and demos that meshnode reads from a file, and those that DSPy reads."""
-    parts = {name: one for name, one in {**content, "": content}.items() if isinstance(one, Mapping)}
-    for_dspy = {name: [one["signature"], one.get("demos")] for name, one in parts.items() if "signature" in one}
-    own, other = (
-        hashlib.sha256(to_common_json(one, repr, order="sorted")).hexdigest()[:16]
-        for one in ([state.get("instructions"), state.get("demos")], for_dspy)
-    )
-    return own, other
+def dspy_file(file: Path) -> Path:
+    """Return the name of the second file, which a result has if DSPy cannot read the first."""
+    return file.with_suffix(".dspy.json")
+
+
+def _check_edits(content: Mapping[str, Any], state: Mapping[str, Any], notes: FileNotes) -> None:
+    differing = differing_aspects(content, state, notes)
+    if notes.digests is not None and (differing or not notes.program):
+        own, for_dspy = prompt_digests(content, state)
+        if notes.digests[0] == own and notes.digests[1] != for_dspy:
+            raise InvalidInput(
+                "only the part of the state that DSPy reads has been edited; load it in DSPy, and give the file that "
+                "`program.save` then writes"
+            )
+        if notes.digests[0] != own and notes.digests[1] == for_dspy and predictors_in(content):
+            differing = differing or ["prompts"]
+    if differing:
+        warn(
+            f"the state's file was edited, so meshnode and DSPy differ in its {' and '.join(differing)}: meshnode uses "
+            "the top-level keys, and DSPy each predictor's part; make them agree, or load the file in DSPy and save it"
+        )
+
+
+def _check_dspy_file(file: Path, state: Mapping[str, Any], notes: FileNotes) -> None:
+    if file.suffix == ".json" and not notes.has_dspy_file:
+        return
+    second = dspy_file(file)
+    try:
+        content = _object(_read(second), "the state")
+    except InvalidInput:  # DSPy cannot load it either
+        return
+    if differing := differing_aspects(content, state, notes):
+        warn(
+            f"{file.name} and its copy for DSPy, {second.name}, differ in their {' and '.join(differing)}; make them "
+            f"agree, or give {second.name} instead"
+        )
 
 
 def state_as_object(given: Any) -> Mapping[str, Any]:
@@ -89,7 +102,8 @@ def state_and_models(given: Any) -> tuple[Mapping[str, Any], dict[str, dict[str,
     """Return the state, and the `FileNotes.models` of its file. Raises InvalidInput."""
     content = _object(_serialized(given), "the state")
     notes = _notes_in(content, OPTIMIZATION) or _notes_in(content, SELECTION) or FileNotes()
-    return state_as_object(content), notes.models
+    state = state_as_object(given)
+    return state, notes.models_for(state)
 
 
 def _notes_in(content: Mapping[str, Any], kind: str) -> FileNotes | None:

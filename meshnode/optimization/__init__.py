@@ -11,7 +11,6 @@
     state_precheck, estimate checks that candidates can be applied; the calls and dollars of a dry run
     score_scale              the score of a failure and of a good demo, for a metric of any scale
     no_signal, signal_check  stop a search in which every score is 0
-    dspy_state               a state as DSPy's `load` reads it
     finite                   tries the states of a finite space without repeats
     trial_runner             evaluates candidates in batches, which `evaluation.race_runner` schedules
     data_split               divides the examples by the program's inputs

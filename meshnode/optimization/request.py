@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from meshnode.core.run_warnings import warn
+from meshnode.core.run_warnings import RunWarnings, warn
 from meshnode.core.serialization import pack
 from meshnode.errors import InvalidInput
 from meshnode.evaluation.budget_check import inspect_program, needs_budget_check, warn_of_budget_gaps
@@ -49,6 +49,7 @@ from meshnode.optimization.typed_demos import as_demos, needs_typed_demos
 from meshnode.programs.adapters import Predictor
 from meshnode.programs.nearest_demos import NEAREST_FORMAT, retrieval_in
 from meshnode.programs.state_validation import MODEL
+from meshnode.programs.tasks.run_context import SEARCH_VERSION_KEY, current_run
 from meshnode.storage.runs import NAME
 
 MAX_TRIALS = "budget"  # the stored setting, under its name in earlier releases
@@ -60,6 +61,7 @@ TYPED_DEMOS = "typed_demos"
 TEACHES_FIRST = "teaches_first"
 SAMPLING_LEVEL = 2  # the protocol level from which a node can take over a run of search version 5
 LADDER_LEVEL = 3  # the one from which it knows max_demos="auto"
+OLDER_JOB_VERSION = 5  # the search version of 0.7.0, whose jobs did not store it
 TEACHER_LEVEL = 3  # the one from which it knows search version 6
 MAX_SCORED = 1000  # of the examples that a search divides by itself; more would add cost, and little precision
 BUILT_IN = RandomSearch, Bootstrap, Beam, Genetic  # a plug-in's states may have any shape
@@ -147,7 +149,9 @@ def optimization_request(program: str, options: Mapping[str, Any]) -> Optimizati
     fields["target"] = None if fields.get("target") is None else float(fields["target"])
     fields["variables"] = by_name(fields.get("variables"))
     if fields.get("base") is not None:
-        fields["base"] = _as_json(state_as_object(fields["base"]))
+        with RunWarnings().as_current() as warnings:
+            fields["base"] = _as_json(state_as_object(fields["base"]))
+        fields["warnings"] = tuple(warnings)
     if (reflection_model := fields.get("reflection_model")) is not None:
         if fields.get("strategy") != "gepa":
             raise InvalidInput("only the strategy 'gepa' uses a reflection model; choose it, or leave the model out")
@@ -189,10 +193,14 @@ async def prepare(
     Raises InvalidInput (nothing to vary, candidates that cannot be applied, bad data, unknown strategy), UnknownMethod
     (no such model), Unreachable or NoLeader.
     """
+    warn(*request.warnings)
     stored = await stored_settings(request.run, request.runs) if isinstance(request.run, str) else None
     if request.chooses_size and version is not None:
         _require_ladder(mesh)
     version = _version_for(mesh, version, request) if stored is None else int(stored.get(VERSION, 1))
+    job_sizes = current_run().job_sizes
+    if request.in_process is not None and job_sizes is not None:  # so that the job's responses are replayed
+        version = min(version, await job_sizes(SEARCH_VERSION_KEY, OLDER_JOB_VERSION) or version)
     if request.retrieve and not rules_of(version).races_kinds:
         raise InvalidInput("an earlier release started this run, or could take it over; upgrade, or leave out retrieve")
     if request.strategy == "gepa":
@@ -340,20 +348,21 @@ async def _build_space(
     if stored is not None:
         space = dataclasses.replace(space, traced=stored.get(TRACED, ()), teaches_first=bool(stored.get(TEACHES_FIRST)))
     elif has_groups and has_inputs and lacks_fields(training, predictors):
-        space = _with_teacher(space, predictors, request.max_trials)
+        space = _with_teacher(space, predictors, request)
     return space, test, inputs
 
 
-def _with_teacher(space: Space, predictors: Sequence[Predictor], max_trials: int) -> Space:
+def _with_teacher(space: Space, predictors: Sequence[Predictor], request: OptimizationRequest) -> Space:
     """Return a new run's space with the teacher that its predictors need. Warns if it cannot have one."""
     steps = unlabeled_steps(predictors, {name for one in space.demos for name in one})
     kinds = 3 if space.retrieves_by and space.shows_labeled else 2  # the base, the teacher's demos, the nearest ones
     needed = 1 + kinds * max(1, len(space.models))
     if space.rules.teaches_steps:
         traced = [one.name for one in predictors]
-        space = dataclasses.replace(space, traced=traced, teaches_first=bool(steps) and max_trials >= needed)
-    if steps and not space.teaches_first and max_trials > 1:
-        remedy = f"allow at least {needed} trials" if space.traced else "upgrade all nodes"
+        space = dataclasses.replace(space, traced=traced, teaches_first=bool(steps) and request.max_trials >= needed)
+    if steps and not space.teaches_first and request.max_trials > 1:
+        upgrade = "upgrade all nodes" if request.in_process is None else "start a new job that reuses no older one"
+        remedy = f"allow at least {needed} trials" if space.traced else upgrade
         warn(f"the examples lack fields of {', '.join(steps)}, and no teacher can supply them; {remedy}")
     return space
 

@@ -9,10 +9,10 @@ import msgspec
 
 from meshnode.evaluation.failure_causes import FailureCauses
 from meshnode.evaluation.results import Spent
-from meshnode.optimization.dspy_state import SavedProgram, dspy_part
 from meshnode.optimization.instruction_diff import InstructionDiff
 from meshnode.optimization.search_space import State, Trial, best_of
 from meshnode.optimization.tradeoff import TradeOff
+from meshnode.programs.dspy_state import SavedProgram, dspy_part
 from meshnode.programs.nearest_demos import demo_count
 from meshnode.programs.state_validation import MODEL
 

@@ -13,8 +13,8 @@ import msgspec
 from meshnode.core.text.parse_values import json_or_text, parse_typed_list
 from meshnode.core.text.suggestions import did_you_mean
 from meshnode.errors import InvalidInput
-from meshnode.optimization.dspy_state import SavedProgram
 from meshnode.optimization.search_versions import RULES, SearchRules, rules_of
+from meshnode.programs.dspy_state import SavedProgram
 from meshnode.programs.nearest_demos import demo_count, is_retrieval
 from meshnode.programs.state_validation import MODEL
 from meshnode.state.variable_declarations import declared_as

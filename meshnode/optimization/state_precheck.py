@@ -28,9 +28,9 @@ from meshnode.evaluation.scheduler.messages import RunTask
 from meshnode.evaluation.scheduler.node_tracker import Distributed
 from meshnode.mesh import Member, Mesh
 from meshnode.optimization import mutation
-from meshnode.optimization.dspy_state import SavedProgram, dspy_part
 from meshnode.optimization.search_space import Space, State
 from meshnode.programs.adapters import Predictor
+from meshnode.programs.dspy_state import SavedProgram, dspy_part
 from meshnode.programs.state_validation import MODEL
 from meshnode.recovery import Reason
 

@@ -11,10 +11,10 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
-from meshnode.optimization.dspy_state import BARE
 from meshnode.optimization.mutation import other_models
 from meshnode.optimization.search_space import Candidate, Space, Trial
 from meshnode.programs.adapters import Predictor
+from meshnode.programs.dspy_state import BARE
 from meshnode.programs.state_validation import MODEL
 
 COLLECT = 100  # examples that a teacher runs on

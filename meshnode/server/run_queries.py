@@ -28,13 +28,13 @@ from meshnode.evaluation.stored_row import to_stored_row
 from meshnode.evaluation.table_export import error_line, line_of, plain
 from meshnode.models.limits.prices import cost_of
 from meshnode.optimization.demos.request import KIND as SELECTION
-from meshnode.optimization.dspy_state import for_display
 from meshnode.optimization.instruction_diff import diff_instructions
 from meshnode.optimization.parameter_importance import importance_of
 from meshnode.optimization.request import INPUTS
 from meshnode.optimization.results import summary
 from meshnode.optimization.search_space import Trial
 from meshnode.optimization.tradeoff import trade_offs
+from meshnode.programs.dspy_state import for_display
 from meshnode.programs.state_validation import MODEL
 from meshnode.runs import StoredRun, title_of
 from meshnode.storage import default_url, open_runs

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -29,6 +30,19 @@ def config_files(config: Config) -> list[Path | None]:
     from meshnode.core.config.sources import find_file
 
     return [find_file(None), *(value for _, value in config if isinstance(value, Path))]
+
+
+def read_state(path: Path, label: str, error: type[MeshError]) -> dict[str, Any]:
+    """Read a state's file, and warn of edits here, because a node sees only its content. Raises `error`."""
+    from meshnode.cli.common.warning_output import warn_of_input
+    from meshnode.core.run_warnings import listen_for_warnings
+    from meshnode.errors import InvalidInput
+    from meshnode.evaluation.state_loading import state_as_json
+
+    content = read_object(path, label, error)
+    with listen_for_warnings(warn_of_input), suppress(InvalidInput):  # the run rejects an invalid state
+        state_as_json(path if path.is_file() else content)  # a pipe can be read only once
+    return content
 
 
 def read_object(path: Path, label: str, error: type[MeshError]) -> dict[str, Any]:

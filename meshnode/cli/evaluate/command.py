@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Literal
 import click
 
 from meshnode.cli.common.dataset_options import columns_option, data_argument, metrics_option, precheck_files
-from meshnode.cli.common.file_options import FILE, read_object
+from meshnode.cli.common.file_options import FILE, read_state
 from meshnode.cli.common.options import budget_option, json_option
 from meshnode.cli.common.output import (
     failure_pairs,
@@ -253,7 +253,7 @@ def request_options(
     options |= {name: value for name, value in shared.items() if value != defaults.get(name)}
     given: dict[str, Any] = {name: value for name, value in options.items() if value is not None}
     if state is not None:
-        given["state"] = read_object(state, "--state", InvalidInput)
+        given["state"] = read_state(state, "--state", InvalidInput)
     return given
 
 

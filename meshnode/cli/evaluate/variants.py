@@ -10,7 +10,7 @@ from typing import Any
 
 import click
 
-from meshnode.cli.common.file_options import read_object
+from meshnode.cli.common.file_options import read_state
 from meshnode.cli.common.output import print_json, print_status, print_table
 from meshnode.core.text.money import amount
 from meshnode.errors import InvalidInput
@@ -23,7 +23,7 @@ def variants_of(models: Sequence[str], states: Sequence[Path], name: str | None)
     """
     from meshnode.evaluation.options import is_run_name
 
-    loaded = {path: read_object(path, "--state", InvalidInput) for path in states}
+    loaded = {path: read_state(path, "--state", InvalidInput) for path in states}
     stems = [path.stem for path in loaded]
     by_model = [(model, {"model": model}) for model in dict.fromkeys(models)]
     by_state = [

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from meshnode.cli.common.dataset_options import columns_option, data_argument, metric_option, precheck_files
-from meshnode.cli.common.file_options import FILE, read_object
+from meshnode.cli.common.file_options import FILE, read_state
 from meshnode.cli.common.integer_or_word import IntegerOrWord
 from meshnode.cli.common.options import budget_option, json_option, pairs_of, runs_option
 from meshnode.cli.common.output import reserve_stdout
@@ -172,7 +172,7 @@ def optimize(
         "train": training.examples if training is not None else None,
         "options": {name: json_or_text(value) for name, value in pairs_of(options, "--option", "width=4").items()},
         "instructions": _lines(instructions) if instructions is not None else (),
-        "base": read_object(base, "--base", ConfigError) if base is not None else None,
+        "base": read_state(base, "--base", ConfigError) if base is not None else None,
         "seed": random_seed,
         "variables": dict(map(_variable, vary)),
     }

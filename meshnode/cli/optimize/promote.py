@@ -8,7 +8,7 @@ from typing import Any
 
 import click
 
-from meshnode.cli.common.file_options import read_object
+from meshnode.cli.common.file_options import read_state
 from meshnode.cli.common.options import json_option, runs_option
 from meshnode.cli.common.output import print_json, print_line, print_status, print_table
 from meshnode.cli.connection.flags import mesh_options
@@ -80,7 +80,7 @@ def _from_file(source: str, force: bool) -> dict[str, Any]:
     path = Path(source).expanduser()
     if path.suffix == ".pkl" or path.is_dir():
         raise InvalidInput(f"{source}: pickled programs are never loaded; save the state with save('state.json')")
-    state = read_object(path, "the state file", InvalidInput)
+    state = read_state(path, "the state file", InvalidInput)
     if isinstance(metadata := state.get("metadata"), dict) and isinstance(about := metadata.get(SELECTION), dict):
         _check_tested(about, force=True)  # earlier releases promote any selection's file
     if {"score", "trials", "state", "held_out"} <= state.keys():  # the output of `optimize --json`

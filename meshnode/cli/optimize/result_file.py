@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from meshnode.cli.common.output import print_status
+from meshnode.cli.common.warning_output import print_warning
 
 #: DSPy's `load` raises a KeyError with this text, instead of loading a part of the state.
 _NOT_FOR_DSPY = {"metadata": {"dependency_versions": {"load this file with meshnode.dspy.load": ""}}}
@@ -21,8 +22,9 @@ _NOT_FOR_DSPY = {"metadata": {"dependency_versions": {"load this file with meshn
 
 def write_state(state: dict[str, Any], out: Path | None, saved_program: Mapping[str, Any] | None = None) -> None:
     """Write an optimization's state, if there is a file. saved_program: the JSON of a `SavedProgram`."""
-    from meshnode.evaluation.state_loading import OPTIMIZATION, prompt_digests
-    from meshnode.optimization.dspy_state import SavedProgram, for_dspy
+    from meshnode.evaluation.state_edits import aspect_digests, prompt_digests
+    from meshnode.evaluation.state_loading import OPTIMIZATION
+    from meshnode.programs.dspy_state import SavedProgram, for_dspy
     from meshnode.programs.state_validation import MODEL
 
     if out is None:
@@ -38,6 +40,8 @@ def write_state(state: dict[str, Any], out: Path | None, saved_program: Mapping[
         "base": {
             name: state[name] for name in keys if name in state and (name == "metadata" or state[name] != keys[name])
         },
+        "program": aspect_digests(saved.state),
+        "model": state.get(MODEL),
         "models": saved.models.get(state.get(MODEL, ""), {}),
         "digests": prompt_digests({**state, **keys}, state),
     }
@@ -55,6 +59,7 @@ def write_file(
     """Write content with these notes in its metadata. Return the file for DSPy, if any. Raises MeshError."""
     from meshnode.cli.common.output_files import write_result
     from meshnode.core.host.atomic_files import is_stream
+    from meshnode.evaluation.state_loading import dspy_file
 
     def write(path: Path, value: dict[str, Any]) -> None:
         write_result(path, json.dumps(value, ensure_ascii=indent is None, indent=indent) + "\n")
@@ -76,23 +81,22 @@ def needs_dspy_file(out: Path, content: Mapping[str, Any], dspy_state: Mapping[s
     return bool(dspy_state) and not is_readable and not is_stream(out)
 
 
-def dspy_file(file: Path) -> Path:
-    """Return the name of the second file."""
-    return file.with_suffix(".dspy.json")
-
-
 def print_loading(
     out: Path, loadable: Path | None, dspy_state: Mapping[str, Any] | None, state: Mapping[str, Any]
 ) -> None:
     """Print how a DSPy program gets into this state. loadable: the result of `write_file`."""
     from meshnode.core.host.atomic_files import is_stream
-    from meshnode.optimization.dspy_state import predictors_in
+    from meshnode.programs.dspy_state import predictors_in
     from meshnode.programs.state_validation import MODEL
 
     if is_stream(out):
         return
     with_meshnode = f"program = meshnode.dspy.load(program, {_quoted(out)})"
-    models = {str(one["lm"].get("model")) for one in predictors_in(dspy_state or {}).values() if one.get("lm")}
+    parts = predictors_in(dspy_state or {})
+    models = {str(one["lm"].get("model")) for one in parts.values() if one.get("lm")}
+    skipped = [name for name, one in predictors_in(state).items() if one.get("lm") and name not in parts]
+    if loadable is not None and skipped:
+        print_warning(f"DSPy's `load` skips the compiled {', '.join(skipped)}; to set its model, use: {with_meshnode}")
     if loadable is None:
         print_status(f"plain DSPy cannot load this state; import meshnode.dspy, and use: {with_meshnode}")
     elif on_mesh := sorted(one for one in models if one.startswith("mesh/")):

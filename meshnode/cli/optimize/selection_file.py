@@ -10,7 +10,7 @@ import codecs
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from meshnode.cli.optimize.result_file import dspy_file, needs_dspy_file, write_file
+from meshnode.cli.optimize.result_file import needs_dspy_file, write_file
 from meshnode.errors import InvalidInput
 
 if TYPE_CHECKING:
@@ -19,8 +19,9 @@ if TYPE_CHECKING:
 
 def write_selection(found: dict[str, Any], out: Path) -> Path | None:
     """Write a `Selection`, given as its JSON. Return the file that DSPy can load, if any. Raises MeshError."""
-    from meshnode.evaluation.state_loading import SELECTION, prompt_digests
-    from meshnode.optimization.dspy_state import predictors_in
+    from meshnode.evaluation.state_edits import aspect_digests, prompt_digests
+    from meshnode.evaluation.state_loading import SELECTION
+    from meshnode.programs.dspy_state import predictors_in
 
     content, state = {"demos": found["demos"], **(found["proof"] or {})}, found.get("dspy_state") or {}
     if all(content.get(name, value) == value for name, value in state.items()):
@@ -30,6 +31,7 @@ def write_selection(found: dict[str, Any], out: Path) -> Path | None:
     about["has_dspy_file"] = needs_dspy_file(out, content, state)
     if base := found.get("base"):
         about |= {"base": base, "models": {name: one["lm"] for name, one in predictors_in(state).items() if one["lm"]}}
+    about["program"] = aspect_digests(state)
     about["digests"] = prompt_digests(content, {**(base or {}), "demos": found["demos"]})
     is_plain_state = not (state or found["proof"] or base)
     return write_file(out, content, state, {} if is_plain_state else {SELECTION: about})
@@ -42,7 +44,7 @@ def read_selection(file: Path) -> Selection:
     from consensus.selection.agreement import Proof
     from meshnode.cli.common.file_options import read_object
     from meshnode.core.decode_errors import UNDECODABLE
-    from meshnode.evaluation.state_loading import SELECTION
+    from meshnode.evaluation.state_loading import SELECTION, dspy_file
     from meshnode.optimization.demos import of_proof
     from meshnode.optimization.demos.result import TriedSize
     from meshnode.optimization.results import HeldOut
@@ -69,7 +71,7 @@ def read_selection(file: Path) -> Selection:
 
 
 def _has_demos(state: dict[str, Any], chosen: Selection) -> bool:
-    from meshnode.optimization.dspy_state import demos_by_predictor, predictors_in
+    from meshnode.programs.dspy_state import demos_by_predictor, predictors_in
 
     predictors = predictors_in(state)
     expected = demos_by_predictor(chosen.demos, predictors)

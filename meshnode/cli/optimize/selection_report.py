@@ -167,7 +167,7 @@ def _chose_no_demos(found: Mapping[str, Any]) -> bool:
 
 
 def _print_demos(found: Mapping[str, Any], most: int, file: Path | None) -> None:
-    from meshnode.optimization.dspy_state import for_display
+    from meshnode.programs.dspy_state import for_display
 
     # Earlier releases name the inputs only in the traces of a DSPy program, whose steps have a predictor.
     steps = (step for trace in found["traces"] for step in trace if "predictor" in step)

@@ -19,6 +19,7 @@
     wide_gepa            GEPA with concurrent reflections
     teleprompters        the optimizers of `meshnode.dspy`; report: what they attach to their result
     nearest              a program that retrieves its demos
+    saved_fields         matches a saved signature's fields to the program's
     file_loading         loads a result file into a script's own program
     script_program       runs a script's own module for their search
     evaluation_store     stores the outcome of mesh.Evaluate as a run

@@ -33,7 +33,7 @@ from meshnode.integrations.dspy.predictor_inputs import with_media
 from meshnode.integrations.dspy.program_types import ProgramTypes, TypedExample, as_saved
 from meshnode.integrations.dspy.structure import named_predictors
 from meshnode.optimization.demos.round_spec import BOOTSTRAP, BOOTSTRAPPED, PREDICTED, SCORED, TRACED
-from meshnode.optimization.dspy_state import AUGMENTED, CODED, demos_by_predictor, has_parts
+from meshnode.programs.dspy_state import AUGMENTED, CODED, demos_by_predictor, has_parts
 from meshnode.programs.tasks.observation import current_observer, current_options
 
 _PLAIN = (str, int, float, bool, type(None))

@@ -15,9 +15,11 @@ from meshnode.integrations.dspy.compiled_state import apply_state
 from meshnode.integrations.dspy.internals import mark_compiled
 from meshnode.integrations.dspy.lm_serialization import CONNECTION, without_connection
 from meshnode.integrations.dspy.nearest import PROGRAM, WithNearestDemos
+from meshnode.integrations.dspy.saved_fields import in_program_order
+from meshnode.integrations.dspy.state import warn_of_compiled
 from meshnode.integrations.dspy.structure import held_models, named_predictors
 from meshnode.integrations.dspy_provider import PREFIX, base_of, key_at
-from meshnode.optimization.dspy_state import SEARCHED_KEYS, dspy_part, predictors_in
+from meshnode.programs.dspy_state import SEARCHED_KEYS, dspy_part, predictors_in
 from meshnode.programs.nearest_demos import is_retrieval
 from meshnode.programs.state_validation import MODEL
 
@@ -40,7 +42,7 @@ def load(program: Any, path: str | os.PathLike[str], **options: Any) -> Any:
             raise InvalidInput(f"{path} has no {error}; load it into the program that it was written for") from None
     retrieval = apply_state(loaded, to_json(rest), known)
     for name, predictor in named_predictors(loaded).items():
-        if MODEL in state and name in models:
+        if name in models:
             on_mesh = PREFIX + state[MODEL]
             changes = {"model": on_mesh, "num_retries": 0} if _has_mesh(dspy.LM(on_mesh)) else {}
             predictor.lm = _connected(dspy.LM.load_state(without_connection(models[name]) | changes), None, known)
@@ -72,10 +74,15 @@ def _split(state: Mapping[str, Any], program: Any) -> tuple[dict[str, Any], dict
 
 
 def _load_saved(program: Any, saved: dict[str, Any], known: Sequence[Any], options: Mapping[str, Any]) -> None:
-    models = {name: part["lm"] for name, part in predictors_in(saved).items() if isinstance(part.get("lm"), dict)}
+    parts = predictors_in(saved)
+    for name, predictor in program.named_predictors():
+        if name in parts:
+            parts[name]["signature"] = in_program_order(name, parts[name]["signature"], predictor.signature)
+    models = {name: part["lm"] for name, part in parts.items() if isinstance(part.get("lm"), dict)}
     for lm in models.values():
         lm.pop("api_key", None)  # DSPy never saves one, but would load it
     program.load_state(saved, **options)
+    warn_of_compiled(program, parts)
     for name, predictor in named_predictors(program).items():
         if name in models and predictor.lm is not None:
             predictor.lm = _connected(predictor.lm, _address(models[name]), known)

@@ -20,6 +20,8 @@ from meshnode.optimization.tradeoff import TradeOff
 
 log = structlog.get_logger("meshnode.dspy")
 
+OMITS_MODEL = "JSON omits the model of a compiled submodule; use program.save(DIR, save_program=True) and dspy.load"
+
 
 @dataclass(frozen=True, kw_only=True, repr=False)
 class Report:
@@ -105,9 +107,7 @@ def loading_advice(program: Any, chosen_lm: Any) -> str:
     retrieves, is_unsafe = isinstance(program, WithNearestDemos), False
     if chosen_lm is not None:
         if len(named_predictors(program)) > len(program.predictors()):
-            return (
-                "JSON omits the model of a compiled submodule; use program.save(DIR, save_program=True) and dspy.load"
-            )
+            return OMITS_MODEL
         has_address = chosen_lm.kwargs.get("api_base") or chosen_lm.kwargs.get("base_url")
         is_unsafe = bool(has_address) or type(chosen_lm) is not dspy.LM
     arguments = "FILE, allow_unsafe_lm_state=True" if is_unsafe else "FILE"

@@ -20,9 +20,11 @@ from typing import Any
 import dspy
 import msgspec
 
+from meshnode.core.run_warnings import warn
 from meshnode.errors import AppError, InvalidInput
 from meshnode.integrations.dspy.codec import Classes, decode, encode, fields_of
 from meshnode.integrations.dspy.lm_serialization import check_sampling, describe, from_saved, make
+from meshnode.integrations.dspy.saved_fields import in_program_order
 from meshnode.integrations.dspy.structure import digest, named_predictors
 
 MAX_BYTES = 2 * 1024 * 1024
@@ -60,6 +62,7 @@ def apply(data: bytes, module: Any, classes: Classes, models: Sequence[Any]) -> 
         raise AppError(
             "the state belongs to a program with a different structure; run the same version of the app on all nodes"
         )
+    is_saved = "structure" not in state  # by DSPy, perhaps for an earlier version of the program
     state = {name: value for name, value in state.items() if name not in _NON_PREDICTOR_KEYS}
     has_instructions = type(state.get(_INSTRUCTIONS)) in (str, dict) and _INSTRUCTIONS not in predictors
     instructions = state.pop(_INSTRUCTIONS) if has_instructions else None
@@ -72,15 +75,39 @@ def apply(data: bytes, module: Any, classes: Classes, models: Sequence[Any]) -> 
             wrong = ", ".join(sorted(state.keys() ^ predictors.keys()))[:200]
             raise InvalidInput(f"the state's predictors do not match this program's: {wrong}")
     given = [name for name in state if name in predictors]
-    changes = [(predictors[name], *_checked(name, state[name], predictors[name], classes, models)) for name in given]
+    changes = [
+        (predictors[name], *_checked(name, state[name], predictors[name], classes, models, is_saved)) for name in given
+    ]
     for predictor, demos, signature, config, lm in changes:
         predictor.demos = demos
         predictor.signature = signature
         predictor.config = config
         if lm is not None:
             predictor.lm = lm
+    if is_saved:
+        warn_of_compiled(module, {name: state[name] for name in given})
     if instructions is not None:  # last, because they override those of a saved signature
         _instruct(predictors, instructions)
+
+
+def warn_of_compiled(module: Any, parts: Mapping[str, Any]) -> None:
+    """Warn if a saved state, by predictor, may have lost the model of a compiled submodule, or has a part for one."""
+    free = {id(predictor) for predictor in module.predictors()}
+    compiled = {name: one for name, one in named_predictors(module).items() if id(one) not in free}
+    if included := [name for name in compiled if name in parts]:
+        warn(
+            f"the state has a part for the compiled {', '.join(included)}, which nodes apply but `load` skips; "
+            "save the state from a program with the same compiled submodules"
+        )
+    models = {(part.get("lm") or {}).get("model") for part in parts.values()}
+    if included or len(models) != 1 or None in models:  # `Optimize` gives all predictors one model
+        return
+    [model] = models
+    if missed := [name for name, one in compiled.items() if getattr(one.lm, "model", None) != model]:
+        warn(
+            f"the state's model {model} does not apply to the compiled {', '.join(missed)}, which DSPy's `save` omits; "
+            "if it was chosen for the whole program, call `set_lm` on that submodule"
+        )
 
 
 def instructions_of(module: Any) -> str | dict[str, str]:
@@ -116,7 +143,7 @@ def _read(data: bytes) -> dict[str, Any]:
 
 
 def _checked(
-    name: str, given: Any, predictor: Any, classes: Classes, models: Sequence[Any]
+    name: str, given: Any, predictor: Any, classes: Classes, models: Sequence[Any], is_saved: bool
 ) -> tuple[list[Any], Any, dict[str, Any], Any]:
     given = _object(given, name)
     if refused := sorted(given.keys() - _KEYS):
@@ -133,7 +160,7 @@ def _checked(
         check_sampling({k: v for k, v in config.items() if predictor.config.get(k, predictor) != v})
     return (
         [_demo(name, demo, classes) for demo in demos],
-        _signature(name, given.get("signature"), predictor.signature),
+        _signature(name, given.get("signature"), predictor.signature, is_saved),
         config,
         _model(given.get("lm"), predictor, models),
     )
@@ -146,7 +173,7 @@ def _demo(name: str, value: Any, classes: Classes) -> Any:
     return dspy.Example(fields)
 
 
-def _signature(name: str, given: Any, signature: Any) -> Any:
+def _signature(name: str, given: Any, signature: Any, is_saved: bool) -> Any:
     given = _object(given, f"{name}: its signature")
     texts = given.get("fields")
     if given.keys() != {"instructions", "fields"} or type(given["instructions"]) is not str or type(texts) is not list:
@@ -158,6 +185,8 @@ def _signature(name: str, given: Any, signature: Any) -> Any:
             raise InvalidInput(f"{name}: a field must consist of a prefix and a description")
         if not all(type(part) is str for part in text.values()):
             raise InvalidInput(f"{name}: a field's prefix and description must be strings")
+    if is_saved:
+        given = in_program_order(name, given, signature)
     if given == signature.dump_state():
         return signature  # keep the class: some callers compare by identity
     return signature.load_state(given)

@@ -22,7 +22,7 @@ from meshnode.evaluation.scheduler.messages import RunTask
 from meshnode.integrations.dspy import internals
 from meshnode.integrations.dspy.nearest import WithNearestDemos
 from meshnode.integrations.dspy.proxy import slots_of
-from meshnode.integrations.dspy.report import Report, attach, loading_advice
+from meshnode.integrations.dspy.report import OMITS_MODEL, Report, attach, loading_advice
 from meshnode.integrations.dspy.script_program import ScriptProgram
 from meshnode.integrations.dspy.wide_gepa import MeshGEPA
 from meshnode.jobs.sizes import job_sizes
@@ -124,6 +124,9 @@ class Optimize(Teleprompter):
             warnings.add(
                 "budget_usd did not count the models without a list price; run the script as a job to limit them"
             )
+        loading = loading_advice(best, models.get(chosen.candidate.state.get(MODEL, "")))
+        if loading == OMITS_MODEL:
+            warnings.add(loading)
         report = Report(
             held_out=found.held_out,
             kept_base=is_worse,
@@ -136,7 +139,7 @@ class Optimize(Teleprompter):
                 kind: replace(one, usd_per_1000=None) if program.unpriced else one for kind, one in found.kinds.items()
             },
             retrieves=isinstance(best, WithNearestDemos),
-            loading=loading_advice(best, models.get(chosen.candidate.state.get(MODEL, ""))),
+            loading=loading,
             complete=found.complete,
             warnings=[*found.warnings, *warnings],
             trials=[summary(replace(one, cost_usd=None) if program.unpriced else one) for one in found.trials],

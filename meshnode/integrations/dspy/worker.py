@@ -18,6 +18,7 @@ from typing import Any
 import dspy
 
 from meshnode import account
+from meshnode.core.run_warnings import RunWarnings, warn
 from meshnode.core.serialization import unpack
 from meshnode.core.user_types import allow_types_from
 from meshnode.errors import InvalidInput, UnknownMethod
@@ -53,10 +54,10 @@ from meshnode.integrations.dspy_metering import why_unmetered
 from meshnode.integrations.dspy_provider import PREFIX, SETTING, metering_node
 from meshnode.integrations.dspy_requests import OBSERVER_SETTING, redirected
 from meshnode.integrations.dspy_upstream import is_mesh_model
-from meshnode.optimization.dspy_state import predictors_in
 from meshnode.optimization.reflective import INSTRUCTIONS_HERE, RECORDS_HERE, Messages
 from meshnode.programs.adapters import Predictor, is_worker_process
 from meshnode.programs.app import App
+from meshnode.programs.dspy_state import predictors_in
 from meshnode.programs.isolation.program_copies import Built, register_copied_classes
 from meshnode.programs.nearest_demos import NearestIndex
 from meshnode.programs.script_state import Snapshot, require_same
@@ -75,6 +76,8 @@ register_copied_classes(demos.BootstrappedProgram)
 
 class ServedProgram:
     """Wraps a built `dspy.Module` for a worker: `(inputs) -> dict`, or an awaitable for `acall`."""
+
+    _state_warnings: tuple[str, ...] = ()  # repeated by every task, because a built state serves many runs
 
     def __init__(
         self,
@@ -126,7 +129,9 @@ class ServedProgram:
 
         served = copy.copy(self)
         served._nearest = None if retrieval is None else NearestIndex(retrieval)
-        served._take(self._built.variant(change, dspy.Module))
+        with RunWarnings().as_current() as warnings:
+            served._take(self._built.variant(change, dspy.Module))
+        served._state_warnings = tuple(warnings)
         if wanted is None:
             return served
         whole = demos.BootstrappedProgram(served._module, wanted, self._metrics, served._types, served._minimal_context)
@@ -211,6 +216,7 @@ class ServedProgram:
 
     def __call__(self, inputs: Mapping[str, Any]) -> Any:
         """Run one task."""
+        warn(*self._state_warnings)
         if inputs.keys() == {CALL}:
             return self._serve(inputs[CALL])
         example = TypedExample(self._types, inputs, current_options().original)

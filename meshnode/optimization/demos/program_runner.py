@@ -41,9 +41,9 @@ from meshnode.optimization.demos.size_search import SizeSearch
 from meshnode.optimization.demos.teacher_runs import teacher_keys, teacher_score
 from meshnode.optimization.demos.trace import LABELED, trace_of
 from meshnode.optimization.demos.tried_sizes import tried_size
-from meshnode.optimization.dspy_state import AUGMENTED, BARE, CODED
 from meshnode.optimization.no_signal import no_signal_error
 from meshnode.optimization.score_scale import demo_threshold
+from meshnode.programs.dspy_state import AUGMENTED, BARE, CODED
 from meshnode.programs.tasks.result import TaskError
 
 CHECKED_EXAMPLES = 12  # if the program fails on all of them, this node abstains

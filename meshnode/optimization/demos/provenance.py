@@ -11,7 +11,7 @@ from typing import Any
 
 from consensus.selection.candidates import fields_of, wrapped
 from meshnode.core.text.json_text import to_common_json
-from meshnode.optimization.dspy_state import AUGMENTED
+from meshnode.programs.dspy_state import AUGMENTED
 from meshnode.programs.nearest_demos import fields_or_text
 
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from meshnode.jobs.replay.shared_attempt import SharedAttempt
+from meshnode.jobs.replay.shared_attempt import SIZES_SEARCHES, ExchangeDecision, SharedAttempt
 from tests.meshnode.integrations.dspy.test_teleprompters import Router
 from tests.meshnode.jobs.test_jobs import lab as lab
 from tests.meshnode.jobs.test_jobs import log_of
@@ -117,3 +117,39 @@ async def test_a_job_of_an_earlier_release_replays_without_a_sample(lab, host, m
     paid = len(router.bodies)
     _, log, lines = await outcome(await lab.submit(node, SCRIPT, "select", "60", "32", budget_usd=0.01, reuse=first.id))
     assert (lines, len(router.bodies)) == (found, paid), log
+
+
+async def test_optimize_keeps_the_search_version_of_its_job(lab, host, monkeypatch):
+    async def as_in_0_7(self):
+        await self.exchange(ExchangeDecision(self._attempt.run_id, SIZES_SEARCHES, b""))
+
+    script = """
+import sys, dspy
+from meshnode.dspy import Optimize
+from meshnode.optimization import request
+if "old" in sys.argv:
+    request.SEARCH_VERSION = 5
+
+class Route(dspy.Module):
+    def __init__(self):
+        self.step = dspy.Predict("ticket -> team")
+
+    def forward(self, text):
+        return self.step(ticket=text)
+
+dspy.configure(lm=dspy.LM("openai/gpt-4o-mini", model_type="chat", max_tokens=8, cache=False))
+train = [dspy.Example(text=f"{n} on topic{n % 4}", team=f"team{n % 4}").with_inputs("text") for n in range(12)]
+best = Optimize(lambda *_: 1.0, max_demos=2, max_trials=4).compile(Route(), trainset=train)
+print("RESULT", best.step.demos)
+"""
+    node, router = host
+    with monkeypatch.context() as patch:
+        patch.setattr(SharedAttempt, "allow_sizing", as_in_0_7)
+        first = await lab.submit(node, script, "old")
+        _, _, found = await outcome(first)
+    paid = len(router.bodies)
+    _, log, lines = await outcome(await lab.submit(node, script, reuse=first.id))
+    assert (lines, len(router.bodies)) == (found, paid), log
+    assert "start a new job" in log
+    _, log, _ = await outcome(await lab.submit(node, script))
+    assert "start a new job" not in log

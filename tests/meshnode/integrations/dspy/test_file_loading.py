@@ -13,9 +13,9 @@ from meshnode.errors import InvalidInput
 from meshnode.evaluation.state_loading import state_as_object
 from meshnode.integrations.dspy.report import loading_advice
 from meshnode.integrations.dspy.worker import ServedProgram
-from meshnode.optimization.dspy_state import SavedProgram, predictors_in
 from meshnode.optimization.results import best_state
 from meshnode.optimization.search_space import Candidate, Trial
+from meshnode.programs.dspy_state import SavedProgram, predictors_in
 from tests.acceptance.result_programs import PROGRAMS
 
 pytestmark = [pytest.mark.xdist_group("dspy"), pytest.mark.filterwarnings("ignore::DeprecationWarning")]
