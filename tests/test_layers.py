@@ -24,7 +24,7 @@ DEFERRED = {
     # CLI start-up: small commands load these modules.
     "channels.text": ("msgspec",),
     "meshnode.errors": ("channels.errors",),
-    "meshnode.core.run_warnings": ("structlog",),
+    "meshnode.core.run_warnings": ("structlog", "meshnode.core.logs"),
     # An older DSPy requires a gepa that lacks these modules.
     "meshnode.integrations.dspy.wide_gepa": ("meshnode.optimization.reflective.wide_steps",),
     # Memory budget of an idle node: chardet and SQLAlchemy are large.

@@ -153,4 +153,7 @@ def log_once(text: str) -> None:
     """Log a warning once per process, for work that may be repeated many times, such as a single call."""
     import structlog  # most workers and commands never need it
 
+    from meshnode.core.logs import log_as_a_library
+
+    log_as_a_library()  # in a script without a mesh, structlog would write to stdout
     structlog.get_logger("meshnode.evaluation").warning(text)

@@ -28,6 +28,8 @@ from meshnode.programs.dspy_state import predictors_in
 
 SELECTION = "meshnode_selection"  # in the metadata of a file from `demos select`
 OPTIMIZATION = "meshnode_optimization"  # in that of a DSPy program's file from `optimize`
+#: With this metadata, DSPy's `load` raises a KeyError with the text, instead of loading a part of the state.
+NOT_FOR_DSPY = {"dependency_versions": {"load this file with meshnode.dspy.load": ""}}
 _PROOF_KEYS = frozenset({"mesh_id", "round_id", "validators", "candidates", "certificate"})
 _SELECTION_KEYS = frozenset({"demos", "scores", "digest", "decided"})
 _MARKS = [f'"{key}"'.encode() for key in ("certificate", "decided", SELECTION, OPTIMIZATION)]
@@ -59,6 +61,9 @@ def dspy_file(file: Path) -> Path:
 
 
 def _check_edits(content: Mapping[str, Any], state: Mapping[str, Any], notes: FileNotes) -> None:
+    metadata = content.get("metadata")
+    if isinstance(metadata, Mapping) and NOT_FOR_DSPY.items() <= metadata.items():
+        return
     differing = differing_aspects(content, state, notes)
     if notes.digests is not None and (differing or not notes.program):
         own, for_dspy = prompt_digests(content, state)

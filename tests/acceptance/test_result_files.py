@@ -147,7 +147,8 @@ class Project:
                 "meshnode", "consume", program, f"import meshnode.dspy; program = {consumer}(program, {file!r})"
             )
         elif consumer == "eval":
-            self.command(f"eval {program} test.json --metric exact --state {file}")
+            messages = self.command(f"eval {program} test.json --metric exact --state {file}").stderr
+            assert not re.search("warning: (the state|predictor)", messages)
         else:
             self.command(f"promote {program} {file}")
             body = json.dumps({"question": TEST[0]["question"]}).encode()
@@ -177,6 +178,19 @@ def test_a_result_sends_what_was_scored(project, producer, consumer):
         assert f'program.load("{file}")' in messages
     project.consume(consumer, program, file)
     assert set(project.vendor.requests) == scored
+
+
+def test_every_command_reports_an_edit_once(project):
+    project.produce("random")
+    content = json.loads((project.folder / "random.json").read_text())
+    file = project.write("edited", content | {"instructions": f"{BETTER} Please."})
+    evaluate = "eval bare test.json --metric exact"
+    lines = [f"{evaluate} --state", f"{evaluate} --detach --state", "run bare test.json --out rows.csv --state"]
+    for line in (*lines, SEARCH.format("bare") + "--base", "promote bare --json"):
+        done = project.command(f"{line} {file}")
+        assert done.stderr.count("file was edited") == 1, line
+    assert "file was edited" in json.loads(done.stdout)["warnings"][0]
+    project.consume("meshnode.dspy.load", "bare", file)  # fails if the warning goes to the script's stdout
 
 
 def test_a_connected_script_calls_the_chosen_model_through_the_mesh(project):

@@ -16,14 +16,11 @@ from typing import Any
 from meshnode.cli.common.output import print_status
 from meshnode.cli.common.warning_output import print_warning
 
-#: DSPy's `load` raises a KeyError with this text, instead of loading a part of the state.
-_NOT_FOR_DSPY = {"metadata": {"dependency_versions": {"load this file with meshnode.dspy.load": ""}}}
-
 
 def write_state(state: dict[str, Any], out: Path | None, saved_program: Mapping[str, Any] | None = None) -> None:
     """Write an optimization's state, if there is a file. saved_program: the JSON of a `SavedProgram`."""
     from meshnode.evaluation.state_edits import aspect_digests, prompt_digests
-    from meshnode.evaluation.state_loading import OPTIMIZATION
+    from meshnode.evaluation.state_loading import NOT_FOR_DSPY, OPTIMIZATION
     from meshnode.programs.dspy_state import SavedProgram, for_dspy
     from meshnode.programs.state_validation import MODEL
 
@@ -34,7 +31,7 @@ def write_state(state: dict[str, Any], out: Path | None, saved_program: Mapping[
         return
     saved = SavedProgram(saved_program["state"], saved_program["models"])
     dspy_state = for_dspy(saved, state)
-    keys = dspy_state or _NOT_FOR_DSPY
+    keys = dspy_state or {"metadata": NOT_FOR_DSPY}
     notes = {
         "added": [name for name in keys if name not in state],
         "base": {

@@ -11,6 +11,7 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from meshnode.core.fan_out import request_all
+from meshnode.core.run_warnings import RunWarnings
 from meshnode.core.text.suggestions import did_you_mean
 from meshnode.errors import InvalidInput, UnknownMethod
 from meshnode.evaluation.budget_check import budget_gaps
@@ -114,7 +115,9 @@ async def promote_state(request: Request) -> Response:
     )
     name = request.path_params["name"]
     _require_offered(node, name)
-    return json_response(await node.programs.promote(name, body.state, source=body.source))
+    with RunWarnings().until_closed() as warnings:
+        change = await node.programs.promote(name, body.state, source=body.source)
+    return json_response(msgspec.to_builtins(change) | warnings.to_summary())
 
 
 async def roll_back_state(request: Request) -> Response:

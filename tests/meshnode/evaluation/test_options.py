@@ -126,7 +126,7 @@ async def test_node_validates_arguments_like_the_client():
     ("declared", "request_type"), [(EvaluateOptions, EvaluationRequest), (OptimizeOptions, OptimizationRequest)]
 )
 def test_every_declared_option_has_a_default(declared, request_type):
-    derived = {"is_limit_given", "chooses_size"}  # from max_demos
+    derived = {"warnings", "is_limit_given", "chooses_size"}  # from the state and max_demos
     assert declared.__annotations__.keys() - {"budget"} == set(request_type.__struct_fields__) - derived
 
 
