@@ -24,8 +24,6 @@ import re
 import string
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from datetime import date
-from enum import Enum
 from functools import cache, lru_cache
 from typing import TYPE_CHECKING, Any, TypeAlias
 
@@ -215,13 +213,12 @@ _OF_ONE_KIND = frozenset({"number", "choice"})
 def _answer(fields: Any, what: str, field: str = "answer") -> Any:
     if not isinstance(fields, Mapping):
         found = getattr(fields, field, None)
-        if found is None and what == "prediction" and isinstance(fields, str | int | float | list | Enum | date):
-            return fields  # the program returns its answer itself
         if found is None:
             raise LookupError(f"the {what} has no {field!r} to compare; use a metric of your own")
         return found
-    if RETURN_VALUE in fields and field not in fields:  # the same, in a stored row
-        return _answer(fields[RETURN_VALUE], what, field)
+    if RETURN_VALUE in fields and field not in fields:
+        returned = fields[RETURN_VALUE]
+        return _answer(returned, what, field) if isinstance(returned, Mapping) and field in returned else returned
     if field not in fields and (column := other_case(field, fields)) is not None:
         return fields[column]
     if field not in fields:

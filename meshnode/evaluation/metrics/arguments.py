@@ -76,23 +76,25 @@ def metric_arguments(metric: Any, example: Any, prediction: Any) -> tuple[Any, A
     if not isinstance(prediction, TypedPrediction):
         return as_fields(example), as_fields(prediction)
     plain, typed, returned = prediction.objects(example)
-    exact = exact_types(metric)
     if isinstance(example, Mapping):
-        example = _argument(plain, typed, exact)
-    return example, _argument(dict(prediction), returned, exact)
+        example = _argument(metric, plain, typed)
+    return example, _argument(metric, dict(prediction), returned)
 
 
-def _argument(plain: Any, typed: Any, exact: tuple[type, ...]) -> Any:
+def _argument(metric: Any, plain: Any, typed: Any) -> Any:
     is_record = hasattr(type(typed), "toDict")
-    if not is_record and not isinstance(typed, Mapping):
-        return view_of(plain.get(RETURN_VALUE, plain), typed, exact)
-    fields = {name: _field(value, typed.get(name, value), exact) for name, value in plain.items()}
+    if not is_record and type(typed) is not dict and plain.keys() == {RETURN_VALUE}:
+        returned = view_of(plain[RETURN_VALUE], typed, exact_types(metric))
+        is_built_in = getattr(metric, "__module__", "") == __package__  # these read fields, as a stored row has them
+        return Fields({RETURN_VALUE: returned}) if is_built_in else returned
+    objects = typed if is_record or isinstance(typed, Mapping) else plain
+    fields = {name: _field(metric, value, objects.get(name, value)) for name, value in plain.items()}
     return _TypedFields(fields, typed) if is_record else Fields(fields)
 
 
-def _field(plain: Any, typed: Any, exact: tuple[type, ...]) -> Any:
+def _field(metric: Any, plain: Any, typed: Any) -> Any:
     is_prediction = type(plain) is dict and (hasattr(type(typed), "toDict") or plain.keys() == {RETURN_VALUE})
-    return (_argument if is_prediction else view_of)(plain, typed, exact)
+    return _argument(metric, plain, typed) if is_prediction else view_of(plain, typed, exact_types(metric))
 
 
 def _attribute(fields: Mapping[Any, Any], name: str) -> Any:

@@ -1,6 +1,10 @@
 """Runs unmodified DSPy programs and optimizers across many hosts. `pip install meshnode[dspy]`
 
     codec, exact_types   allowlist-based serialization of DSPy, pydantic and Python values
+    program_types        gives an example the types of a program's signatures; typed_values converts one value
+    predictor_inputs     does so when a predictor is called, and refuses what cannot work
+    originals            what an example has besides its plain fields
+    predictions          a prediction's plain fields, and its objects for a metric
     structure            a program's named predictors and structure digest
     state                serializes demos, instructions and field descriptions; rejects anything else
     program_attributes   changes to a program's other attributes

@@ -27,9 +27,9 @@ async def node(monkeypatch):
         started.faults.get(example["n"], int)()
         return {"score": prediction["answer"] / 2, "feedback": f"row {example['n']}"}
 
-    def counted(app, task):
+    def counted(app, programs, task):
         started.tasks.append(task)
-        return score_batch(app, task)
+        return score_batch(app, programs, task)
 
     app.metric("further")(lambda example, prediction, trace=None: 1 / (example["n"] - 250) < 0)
     app.program("qa")(lambda: lambda inputs: 1 / 0)
@@ -67,6 +67,6 @@ async def test_a_follower_that_ends_its_task_fails_alone(node, fault, timeout_s)
 
 
 async def test_a_node_that_ignores_batches_scores_every_row(node, monkeypatch):
-    monkeypatch.setattr(runner, "score_batch", lambda app, task: ())
+    monkeypatch.setattr(runner, "score_batch", lambda *_: ())
     result = await node.evaluate("qa", PAIRS, **OPTIONS)
     assert [row.score for row in result.results] == [n % 3 / 2 for n in range(COUNT)]

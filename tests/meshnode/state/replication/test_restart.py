@@ -13,6 +13,7 @@ import meshnode
 from consensus.machines.composite import Machine
 from consensus.machines.ledger import Rules
 from consensus.machines.promotions import Promote
+from meshnode.cli.common import warning_output
 from meshnode.cli.connection import http_client
 from meshnode.core import state_freshness
 from meshnode.core.serialization import pack
@@ -72,7 +73,7 @@ async def test_recovered_state_is_used_and_reported_stale(
         assert (await node.variables.get("n"), node.variables.freshness) == (7, "stale")
         assert (await evaluate(node)).score == 100
         assert (await get(node, "/readyz")).text.startswith("ready, but shared state is stale")
-        http_client._warn_once.cache_clear()
+        warning_output._command().shown.clear()
         assert (await asyncio.to_thread(http_client.get, node.ready["http"], "/variables/n"))["stale"]
         assert "warning: shared state is stale" in capsys.readouterr().err
         for model in ("limited", "paid"):

@@ -190,7 +190,7 @@ def test_the_terminal_and_the_dashboard_name_an_image(cluster, vendor, tmp_path)
     shown = [cluster.meshnode("demos", "select", "image", data, "-k", "1").stdout]
     run = cluster.json("eval", "image", data, "--metric", "exact", "--keep")["run"]
     shown.append(cluster.meshnode("runs", "show", run, "--worst", "3").stdout)
-    shown += [json.dumps(send(cluster, f"/data/runs/{run}/{part}")) for part in ("rows", "row?index=1")]
+    shown += [json.dumps(send(cluster, f"/data/runs/{run}/{part}")) for part in ("rows?at=1", "rows?at=1&whole=1")]
     for text in shown:
         assert "[image/png" in text
         assert "iVBOR" not in text
