@@ -17,7 +17,7 @@ SHOWN = 200  # characters of a cell in a notebook
 
 
 def plain(value: Any) -> Any:
-    """Convert a value to JSON types: dates to strings, bytes to base64, NaN to null, other objects to their repr."""
+    """Convert a value to JSON types: dates to strings, bytes to base64, NaN to null, objects to fields or a repr."""
     return from_json(to_json(value, lambda one: contents_of(one, repr)))
 
 

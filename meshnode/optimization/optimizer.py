@@ -649,17 +649,19 @@ class Optimizer:
         pair, order = {one: tested[one] for one in (0, number)}, range(len(self._test))
         race = Race(pair, len(order), score_all)
         runner = RaceRunner(race, pair, order, self._runner.slots, parallel=self._request.parallel)
+        has_ended = False
         try:
             async with aclosing(runner.steps()) as steps:
                 async for _ in steps:
                     if runner.unbuilt:
-                        return
+                        break
+            has_ended = True
         finally:
             for one, evaluation in pair.items():
                 evidence.tests[one] = Measured(
                     held_out.scores_for_target(evaluation.rows.values(), self._space.target or 0.0),
                     held_out.measure(self._test, pair[0].rows, evaluation.rows, self._key),
-                    is_complete=len(evaluation.rows) == len(order) or bool(runner.unbuilt),
+                    is_complete=has_ended or len(evaluation.rows) == len(order),
                 )
 
     def _trials(self) -> list[Trial]:

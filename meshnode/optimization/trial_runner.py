@@ -20,6 +20,7 @@ from meshnode.errors import AppError, InvalidInput
 from meshnode.evaluation.batched import BatchedEvaluation
 from meshnode.evaluation.conditions import UNRECORDED, Conditions, mixed
 from meshnode.evaluation.coordinator import Settings
+from meshnode.evaluation.dataset import original_of
 from meshnode.evaluation.outage_handler import GoodExample, GoodExamples
 from meshnode.evaluation.race_runner import slots_for
 from meshnode.evaluation.results import Row, Spent, percent, plain
@@ -149,7 +150,8 @@ class TrialRunner:
         good = next((examples[row.index] for row in evaluation.rows.values() if row.error is None), None)
         good_examples = settings.good_examples
         if is_program and good is not None and good_examples is not None and not good_examples:
-            good_examples.append(GoodExample(good, pack(dict(good)), split_model(settings.state)[0], None))
+            own_state = split_model(settings.state)[0]
+            good_examples.append(GoodExample(good, pack(dict(good)), own_state, None, original_of(good)))
         evaluation.on_change.append(lambda: self._changed(evaluation))
         self._costs.append(evaluation.costs)
         self._open[evaluation] = state if is_program else None

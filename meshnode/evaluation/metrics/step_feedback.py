@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Mapping
+from functools import wraps
 from typing import Any
 
 from msgspec.structs import replace
@@ -33,7 +34,9 @@ def add_step_feedback(metrics: Mapping[str, Metric], example: Any, prediction: A
     for name, at in {step.name: at for at, step in enumerate(steps)}.items():
         about = trace, name, [trace[at]]
         try:
-            _, details = measure({name: lambda *pair, about=about: metric(*pair, *about)}, example, prediction)
+            _, details = measure(
+                {name: wraps(metric)(lambda *pair, about=about: metric(*pair, *about))}, example, prediction
+            )
         except Exception as error:
             warn(f"the metric gave no feedback on {name!r}: {one_line(error)}")
             continue

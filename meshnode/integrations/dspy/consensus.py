@@ -93,23 +93,22 @@ class DemoConsensus(Teleprompter):
             raise InvalidInput('compile needs a remote program: mesh.remote("name", program)')
         compiled = student.reset_copy()
         classes = classes_of(compiled)
-        chosen = self._chosen(name, compiled, [as_mapping(one, index) for index, one in enumerate(trainset)], classes)
+        chosen = self._chosen(name, compiled, list(trainset), classes)
         if chosen.decided == "mesh" or chosen.demos or chosen.sizes:
             show(compiled, chosen.demos, classes)
         compiled.demo_selection = self.selection = chosen
         mark_compiled(compiled)
         return compiled
 
-    def _chosen(
-        self, name: str, program: Any, examples: list[Mapping[str, Any]], classes: Mapping[str, type]
-    ) -> Selection:
+    def _chosen(self, name: str, program: Any, trainset: Sequence[Any], classes: Mapping[str, type]) -> Selection:
+        examples = [as_mapping(one, index) for index, one in enumerate(trainset)]
         try:
             base = msgspec.json.decode(state.dump(program, classes))
             pack(examples)
         except NotSerializable as error:
-            return self._select_locally(program, examples, f"{error} is not serializable")
+            return self._select_locally(program, trainset, f"{error} is not serializable")
         except MeshError as error:
-            return self._select_locally(program, examples, str(error))
+            return self._select_locally(program, trainset, str(error))
         payer = named_run()
 
         async def select() -> Selection:
@@ -132,7 +131,7 @@ class DemoConsensus(Teleprompter):
         found: Selection = self._run(select())
         return found
 
-    def _select_locally(self, program: Any, examples: list[Mapping[str, Any]], reason: str) -> Selection:
+    def _select_locally(self, program: Any, trainset: Sequence[Any], reason: str) -> Selection:
         """Fall back to running DSPy's BootstrapFewShot here, and score its demos on other examples."""
         k = self._k if isinstance(self._k, int) else DEFAULT_K
         if k != self._k:
@@ -140,7 +139,9 @@ class DemoConsensus(Teleprompter):
         log.warning(f"the mesh did not agree on these demos; this process selected them, because {reason}")
         inputs = {name for one in named_predictors(program).values() for name in one.signature.input_fields}
         outputs = {name for one in named_predictors(program).values() for name in one.signature.output_fields}
-        train = [dspy.Example(**fields).with_inputs(*(inputs - outputs) & fields.keys()) for fields in examples]
+        train = [
+            dspy.Example(**fields).with_inputs(*(inputs - outputs) & fields.keys()) for fields in map(dict, trainset)
+        ]
         optimizer: Any = dspy.BootstrapFewShot(
             metric=self._metric,
             metric_threshold=self._threshold,

@@ -13,15 +13,12 @@ from typing import Any
 from weakref import WeakKeyDictionary
 
 import dspy
-import structlog
 
 from meshnode.errors import AppError
 from meshnode.integrations.dspy.recording import MetricsUsageTracker
 from meshnode.integrations.dspy.worker import models_of
 from meshnode.programs.app import App
 from meshnode.programs.referenced_globals import ReferencedGlobals
-
-log = structlog.get_logger("meshnode.dspy")
 
 #: Per app: the builder, the globals it referenced, and its model or exception.
 _made: WeakKeyDictionary[App, tuple[Any, ReferencedGlobals, Any]] = WeakKeyDictionary()
@@ -52,25 +49,24 @@ def with_model(app: App, metric: Callable[..., Any]) -> Callable[..., Any]:
     return judged
 
 
-def warn_if_model_differs(app: App, program: str, instead: str) -> bool:
-    """Warn and return True if the caller's DSPy model differs from the one that will be used.
+def other_model_warning(app: App, program: str, instead: str) -> str:
+    """Return a warning if the caller's DSPy model differs from the one that will be used.
 
     instead: the API to suggest, which does use the caller's model.
     """
     mine = dspy.settings.lm
     if mine is None:
-        return False
+        return ""
     # Without @app.lm the global setting applies, since `dspy.context` is per thread.
     effective = Context().run(lambda: dspy.settings.lm) if app.lm_builder is None else _model_of(app)
     if effective is None or isinstance(effective, Exception) or _traits(mine) == _traits(effective):
-        return False
+        return ""
     origin = "dspy.configure" if app.lm_builder is None else "@app.lm"
-    log.warning(
+    return (
         f"{program!r} uses {effective.model} from {origin}, not the model that you have set "
         f"in DSPy, {mine.model}{' with other settings' if mine.model == effective.model else ''}; for "
         f"your model, use {instead}"
     )
-    return True
 
 
 def _model_of(app: App) -> Any:

@@ -90,10 +90,11 @@ def restorer(metrics: Sequence[Any]) -> Callable[[Any, Any, bytes], Any]:
 def _restored(classes: Classes, example: Any, fields: Any, objects: bytes) -> Any:
     if objects:
         return _Rebuilt(fields, decode(unpack(objects), classes, strict=False))
-    predicted = typed_fields(fields, _matching_models(fields, classes), [])
-    if not (kinds := types_of(predicted)):
+    models = _matching_models(fields, classes)
+    if not models and RETURN_VALUE not in fields:
         return fields
-    typed = dspy.Example(typed_fields(example, _matching_models(example, classes) | kinds, []))
+    predicted = typed_fields(fields, models, [])
+    typed = dspy.Example(typed_fields(example, _matching_models(example, classes) | types_of(predicted), []))
     return _Rebuilt(fields, [example, typed, _as_returned(predicted)])
 
 
@@ -110,7 +111,7 @@ def _matching_models(fields: Mapping[str, Any], classes: Classes) -> dict[str, A
     for name, value in fields.items():
         first = value[0] if isinstance(value, list) and value else value
         for kind in models if isinstance(first, dict) and first else ():
-            if kind.model_fields.keys() == first.keys():
+            if kind.model_fields.keys() == first.keys() and not issubclass(kind, dspy.Signature):
                 found[name] = kind | list.__class_getitem__(kind)
     return found
 

@@ -6,7 +6,7 @@ import asyncio
 import sys
 import threading
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
+from contextlib import AbstractContextManager, nullcontext, suppress
 from importlib import import_module
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Literal, Unpack, overload
@@ -17,6 +17,7 @@ import structlog
 from meshnode.core.config.node import Config
 from meshnode.core.host.join_settings import settings_for_saved_mesh, why_no_seed
 from meshnode.core.host.node_registry import LocalNode, running
+from meshnode.core.run_warnings import RunWarnings, active_warnings
 from meshnode.core.runtime.event_loop import new_loop
 from meshnode.core.runtime.loop_thread import LoopThread, call_now
 from meshnode.core.runtime.streams import BlockingStream
@@ -254,8 +255,8 @@ class BlockingMesh:
         `on_progress` is called on the node's thread. If every example failed, the log has the first one's error.
         """
         self._warn_of_version(program)
-        self._warn_of_model(program, f"mesh.Evaluate(devset=…, metric=…)(mesh.remote({program!r}))")
-        result = self._run(self._node.evaluate(program, examples, **options))
+        with self._warn_of_model(program, f"mesh.Evaluate(devset=…, metric=…)(mesh.remote({program!r}))"):
+            result = self._run(self._node.evaluate(program, examples, **options))
         if result.failed == result.examples and result.results and (error := result.results[0].error) is not None:
             # Otherwise a script would print a score of 0.0 with no explanation.
             log.warning(f"every example of {program!r} failed", first=f"{error.type}: {error.message}")
@@ -371,8 +372,8 @@ class BlockingMesh:
     def optimize(self, program: str, examples: Examples, **options: Unpack[OptimizeOptions]) -> OptimizationResult:
         """Look for the best state of a program and wait for the result; see `Node.optimize`."""
         self._warn_of_version(program)
-        self._warn_of_model(program, f"mesh.RandomSearch(metric=…).compile(mesh.remote({program!r}), trainset=…)")
-        return self._run(self._node.optimize(program, examples, **options))
+        with self._warn_of_model(program, f"mesh.RandomSearch(metric=…).compile(mesh.remote({program!r}), trainset=…)"):
+            return self._run(self._node.optimize(program, examples, **options))
 
     def _warn_of_version(self, program: str) -> None:
         """Warn, once per program, if nodes run a different version of it."""
@@ -383,11 +384,19 @@ class BlockingMesh:
             self._warned_of_version.add(program)
             warn_of_version_mismatch(app, program, theirs)
 
-    def _warn_of_model(self, program: str, instead: str) -> None:
-        """Warn once if the model configured in DSPy is not the one that will be used."""
+    def _warn_of_model(self, program: str, instead: str) -> AbstractContextManager[object]:
+        """Give the runs of a block a warning if they do not use the model configured in DSPy. It is logged once."""
         app = self._node.app
-        if app is not None and "dspy" in sys.modules and not self._warned_of_model:
-            self._warned_of_model = self._dspy("default_lm").warn_if_model_differs(app, program, instead)
+        if app is None or "dspy" not in sys.modules:
+            return nullcontext()
+        text = self._dspy("default_lm").other_model_warning(app, program, instead)
+        if not text:
+            return nullcontext()
+        warnings = RunWarnings(log.warning, active_warnings.get())
+        warnings.add(text, is_shown=self._warned_of_model)
+        warnings.inherited = tuple(warnings)
+        self._warned_of_model = True
+        return warnings.until_closed()
 
     def run_pipeline(self, pipeline: Pipeline, inputs: Mapping[str, Any], **options: Any) -> PipelineResult:
         """Run a graph of steps over the mesh and wait for the result; see `meshnode.pipelines`."""

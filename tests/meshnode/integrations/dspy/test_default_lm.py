@@ -54,3 +54,11 @@ def test_caller_with_a_different_model_is_warned_once(caplog: pytest.LogCaptureF
             assert mesh.evaluate("qa", rows, keep=False).score == 100.0
             mesh.evaluate("qa", rows, keep=False)
     assert caplog.text.count("for your model, use mesh.Evaluate(devset=…, metric=…)(mesh.remote('qa'))") == 1
+
+
+def test_every_run_with_a_different_model_stores_the_warning() -> None:
+    with meshnode.connect(app=an_app()) as mesh, dspy.context(lm=dspy.LM("openai/other")):
+        for _ in range(2):
+            result = mesh.evaluate("qa", [{"question": "Why?", "answer": "a"}], keep=True)
+            assert mesh.load_run(result.run).warnings == result.warnings
+            assert "openai/other" in result.warnings[0]
