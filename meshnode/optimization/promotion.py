@@ -112,7 +112,10 @@ class Programs:
         data = to_json(_state_of(state))
         compressed = await asyncio.to_thread(zlib.compress, data)
         if len(compressed) > MAX_STATE_BYTES:
-            raise TooLarge(f"a promoted state has at most {MAX_STATE_BYTES >> 10} KiB when compressed; use fewer demos")
+            raise TooLarge(
+                f"the state has {len(compressed) >> 10} KiB when compressed, and a promoted one at most "
+                f"{MAX_STATE_BYTES >> 10} KiB; use fewer demos, or links in the place of images"
+            )
         own, model = split_model(None if data == EMPTY else data)
         if model:
             await self._check_model(model)

@@ -18,7 +18,7 @@ class Predictor(msgspec.Struct, frozen=True, omit_defaults=True):
     """A step of an adapted program that calls a model.
 
     model: its name; empty if unknown. prompt_characters: the length of its instructions and field descriptions.
-    has_types: a field has a type that JSON lacks.
+    has_types: a field has another type than text.
     """
 
     name: str

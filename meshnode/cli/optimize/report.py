@@ -32,7 +32,8 @@ def report(result: dict[str, Any], out: Path | None, *, as_json: bool) -> None:
     if result.get("complete") is False:
         hint = f"continue with --resume {result.get('run')} and a higher --budget-usd"
         trials = counted(len(result["trials"]), "trial")
-        print_status(f"the budget was used up after {trials}, and the best of them is kept; {hint}")
+        best = "the best of them" if result["best"] else "the unchanged program"
+        print_status(f"the budget was used up after {trials}, and {best} is kept; {hint}")
     print_warnings(result)
     if is_retrieval(result["state"].get("demos")):
         print_status(f"note: {RETRIEVAL_NOTICE}")

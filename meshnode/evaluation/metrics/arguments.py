@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
+from meshnode.programs.tasks.expected_forms import Forms, expected_forms
 from meshnode.programs.tasks.inputs import CaseTolerantDict
 from meshnode.programs.tasks.result import TypedPrediction
-from meshnode.programs.tasks.value_views import View, exact_types, view_of
+from meshnode.programs.tasks.value_views import View, view_of
 
 RETURN_VALUE = "return_value"  # the only field of a prediction for which a DSPy program has returned a plain value
 
@@ -84,9 +85,8 @@ def metric_arguments(metric: Any, example: Any, prediction: Any) -> tuple[Any, A
 def _argument(metric: Any, plain: Any, typed: Any) -> Any:
     is_record = hasattr(type(typed), "toDict")
     if not is_record and type(typed) is not dict and plain.keys() == {RETURN_VALUE}:
-        returned = view_of(plain[RETURN_VALUE], typed, exact_types(metric))
-        is_built_in = getattr(metric, "__module__", "") == __package__  # these read fields, as a stored row has them
-        return Fields({RETURN_VALUE: returned}) if is_built_in else returned
+        returned = view_of(plain[RETURN_VALUE], typed, _forms_for(metric))
+        return Fields({RETURN_VALUE: returned}) if _is_built_in(metric) else returned
     objects = typed if is_record or isinstance(typed, Mapping) else plain
     fields = {name: _field(metric, value, objects.get(name, value)) for name, value in plain.items()}
     return _TypedFields(fields, typed) if is_record else Fields(fields)
@@ -94,7 +94,16 @@ def _argument(metric: Any, plain: Any, typed: Any) -> Any:
 
 def _field(metric: Any, plain: Any, typed: Any) -> Any:
     is_prediction = type(plain) is dict and (hasattr(type(typed), "toDict") or plain.keys() == {RETURN_VALUE})
-    return _argument(metric, plain, typed) if is_prediction else view_of(plain, typed, exact_types(metric))
+    return _argument(metric, plain, typed) if is_prediction else view_of(plain, typed, _forms_for(metric))
+
+
+def _is_built_in(metric: Any) -> bool:
+    """Return whether a metric is ours. It reads fields as a stored row has them, and parses numbers itself."""
+    return getattr(metric, "__module__", "") == __package__
+
+
+def _forms_for(metric: Any) -> Forms:
+    return Forms(texts=(int, float)) if _is_built_in(metric) else expected_forms(metric)
 
 
 def _attribute(fields: Mapping[Any, Any], name: str) -> Any:

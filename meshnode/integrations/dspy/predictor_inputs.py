@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import textwrap
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
@@ -11,7 +12,7 @@ import dspy
 
 from meshnode.core.run_warnings import warn
 from meshnode.errors import InvalidInput
-from meshnode.integrations.dspy.typed_values import converted, has_class, is_plain
+from meshnode.integrations.dspy.typed_values import converted, has_class, is_text
 from meshnode.programs.tasks.value_views import without_views
 
 SETTING = "_mesh_caller_values"  # the DSPy setting that holds `CallerValues`; the "_" prefix keeps it local
@@ -45,11 +46,21 @@ def typed_input(name: str, value: Any, annotation: Any, tools: Sequence[Any]) ->
     except ValueError as error:
         for kind, remedy in _REMEDIES.items():
             if has_class(annotation, kind):
-                reason = " ".join(str(error).removeprefix("Value error, ").split())[:80]
-                raise InvalidInput(f"the input {name!r} needs a dspy.{kind.__name__} ({reason}); {remedy}") from None
-        shown = annotation.__name__ if isinstance(annotation, type) else annotation
-        warn(f"a value of the input {name!r} is not a valid {shown}, so the program got it unchanged; check the data")
+                problem = f"the input {name!r} needs a dspy.{kind.__name__} ({_reason(error)})"
+                raise InvalidInput(f"{problem}; {remedy}") from None
+        warn_of_invalid(name, annotation, error)
         return value
+
+
+def warn_of_invalid(name: str, annotation: Any, error: ValueError) -> None:
+    """Warn that a field's value does not fit its type."""
+    shown = annotation.__name__ if isinstance(annotation, type) else annotation
+    warn(f"a value of {name!r} is not a valid {shown} ({_reason(error)}), so it was left unchanged; check the data")
+
+
+def _reason(error: ValueError) -> str:
+    first_sentence = str(error).removeprefix("Value error, ").partition(". ")[0]
+    return textwrap.shorten(first_sentence[:1000], 120, placeholder=" …")
 
 
 def with_media(fields: Mapping[str, Any], signature: Any) -> dict[str, Any]:
@@ -90,7 +101,7 @@ def _typed_inputs(signature: Any, inputs: dict[str, Any]) -> dict[str, Any]:
         return inputs
     for name, field in signature.input_fields.items():
         columns = [column for column, value in caller.values.items() if name in inputs and inputs[name] is value]
-        if columns and not is_plain(field.annotation):
+        if columns and not is_text(field.annotation):
             caller.passed_as[columns[0]] = field.annotation
             inputs[name] = typed_input(name, inputs[name], field.annotation, caller.tools)
             if has_class(field.annotation, dspy.Tool):

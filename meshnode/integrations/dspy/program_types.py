@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import contextlib
 import inspect
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from functools import cached_property
 from typing import Any
 
@@ -21,10 +21,11 @@ from pydantic_core import to_jsonable_python
 from meshnode.core.text.suggestions import other_case
 from meshnode.integrations.dspy.codec import Classes
 from meshnode.integrations.dspy.originals import has_objects, unpack_original
-from meshnode.integrations.dspy.predictor_inputs import SETTING, CallerValues, typed_input
+from meshnode.integrations.dspy.predictor_inputs import SETTING, CallerValues, typed_input, warn_of_invalid
 from meshnode.integrations.dspy.structure import named_predictors, tools_of
-from meshnode.integrations.dspy.typed_values import converted, is_plain
-from meshnode.programs.tasks.value_views import exact_types, view_of
+from meshnode.integrations.dspy.typed_values import converted, is_plain, is_text
+from meshnode.programs.tasks.expected_forms import expected_forms
+from meshnode.programs.tasks.value_views import view_of
 
 #: Special arguments of `dspy.Predict`. Only "config" is allowed, and only with sampling settings.
 PRIVILEGED = ("signature", "demos", "config", "lm", "new_signature", "_trace")
@@ -33,15 +34,17 @@ PRIVILEGED = ("signature", "demos", "config", "lm", "new_signature", "_trace")
 class ProgramTypes:
     """The inputs and the field types of a program. Immutable.
 
-    takes: whether each input is required. annotated: the types of `forward`. fields: those of the signatures that JSON
-    does not have.
+    takes: whether each input is required. annotated: the types of `forward`. fields: those of the signatures that are
+    not text. labels: the outputs among them that JSON has no type for.
     """
 
     def __init__(self, module: Any, classes: Classes) -> None:
         forward = type(module).forward
         signatures = [predictor.signature for predictor in named_predictors(module).values()]
         annotations = [(name, field.annotation) for one in signatures for name, field in one.fields.items()]
-        self.fields = {name: kind for name, kind in reversed(annotations) if not is_plain(kind)}
+        self.fields = {name: kind for name, kind in reversed(annotations) if not is_text(kind)}
+        outputs = {name for one in signatures for name in one.output_fields}
+        self.labels = [name for name, kind in self.fields.items() if name in outputs and not is_plain(kind)]
         self.takes = _inputs_of(forward, signatures)
         self.annotated: dict[str, Any] = {}
         with contextlib.suppress(AttributeError, NameError, TypeError):  # unresolvable annotations
@@ -50,7 +53,7 @@ class ProgramTypes:
             self.annotated = self.fields
         self.classes = classes
         self.tools = list(tools_of(module).values())
-        self.exact = exact_types(forward)
+        self.forms = expected_forms(forward, module)
 
     def __deepcopy__(self, _memo: Any) -> ProgramTypes:
         return self
@@ -92,9 +95,9 @@ class TypedExample:
     def as_dspy(self, observed: Mapping[str, Any] = {}) -> Any:
         """Return a `dspy.Example`. observed: the types that a run has shown, for fields that no signature has."""
         kinds = {**observed, **self._types.fields}
-        kinds |= {name: kind for name, kind in self._types.annotated.items() if not is_plain(kind)}
+        kinds |= {name: kind for name, kind in self._types.annotated.items() if not is_text(kind)}
         untyped = {name: value for name, value in self._given.items() if name not in self._original.exact}
-        fields = self._given | typed_fields(untyped, kinds, self._types.tools)
+        fields = self._given | typed_fields(untyped, kinds, self._types.tools, self._types.labels)
         return dspy.Example(fields).with_inputs(*self._original.inputs or self.columns.values())
 
     def as_demo(self) -> tuple[dict[str, Any], bytes | None]:
@@ -118,20 +121,23 @@ class TypedExample:
         value = self._given[column]
         is_exact = column in self._original.exact
         if name in types.annotated:
-            kind = types.annotated[name]
-            is_typed = is_exact or (is_plain(kind) and not isinstance(value, str))
-            return value if is_typed else typed_input(name, value, kind, types.tools)
+            return value if is_exact else typed_input(name, value, types.annotated[name], types.tools)
         typed = value if is_exact else typed_fields({name: value}, types.fields, types.tools)[name]
-        return view_of(self.plain[column], typed, types.exact)
+        return view_of(self.plain[column], typed, types.forms)
 
 
-def typed_fields(fields: Mapping[str, Any], kinds: Mapping[str, Any], tools: list[Any]) -> dict[str, Any]:
-    """Convert each field that has a type. A value that does not fit stays as it is, such as a list of right answers."""
+def typed_fields(
+    fields: Mapping[str, Any], kinds: Mapping[str, Any], tools: list[Any], labels: Collection[str] = ()
+) -> dict[str, Any]:
+    """Convert each field that has a type. A value that does not fit stays as it is, with a warning for `labels`."""
     typed = dict(fields)
     for name, kind in kinds.items():
         if column := (name if name in fields else other_case(name, fields)):
-            with contextlib.suppress(ValueError):
+            try:
                 typed[column] = converted(fields[column], kind, tools)
+            except ValueError as error:
+                if name in labels and not isinstance(fields[column], list):  # a list may hold several right answers
+                    warn_of_invalid(name, kind, error)
     return typed
 
 

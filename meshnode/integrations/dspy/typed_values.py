@@ -37,8 +37,15 @@ def classes_in(annotation: Any) -> Iterator[type]:
 
 
 def is_plain(annotation: Any) -> bool:
-    """Return whether JSON has the values of an annotation, so that they need no conversion."""
+    """Return whether JSON has the values of an annotation."""
     return all(kind.__module__ in _PLAIN_MODULES for kind in classes_in(annotation))
+
+
+def is_text(annotation: Any) -> bool:
+    """Return whether an annotation takes a string as it is, so that not even a CSV cell needs a conversion."""
+    if get_origin(annotation) is Literal:
+        return all(isinstance(one, str) for one in get_args(annotation))
+    return annotation in (str, Any, str | None)
 
 
 def has_class(annotation: Any, *kinds: type) -> bool:
@@ -51,7 +58,9 @@ def converted(value: Any, annotation: Any, tools: Sequence[Any] = ()) -> Any:
 
     A value that DSPy has already formatted for a prompt, as in a saved demo, stays as it is.
     """
-    if value is None or (_is_formatted(value) and not has_class(annotation, dspy.History)):
+    if value is None or is_text(annotation) or (not isinstance(value, str) and is_plain(annotation)):
+        return value
+    if _is_formatted(value) and not has_class(annotation, dspy.History):
         return value
     try:
         return _validated(value, annotation, tools)

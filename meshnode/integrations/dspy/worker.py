@@ -49,7 +49,7 @@ from meshnode.integrations.dspy.recording import (
 )
 from meshnode.integrations.dspy.settings import read as read_settings
 from meshnode.integrations.dspy.structure import classes_of, held_models, named_predictors
-from meshnode.integrations.dspy.typed_values import is_plain
+from meshnode.integrations.dspy.typed_values import is_text
 from meshnode.integrations.dspy_metering import why_unmetered
 from meshnode.integrations.dspy_provider import PREFIX, SETTING, metering_node
 from meshnode.integrations.dspy_requests import OBSERVER_SETTING, redirected
@@ -196,7 +196,7 @@ class ServedProgram:
                 str(getattr(one.lm or default, "model", "")).removeprefix(PREFIX),
                 len(one.signature.instructions) + len(dspy.ChatAdapter().format_field_description(one.signature)),
                 any(
-                    not is_plain(field.annotation) and field.annotation is not dspy.Reasoning
+                    not is_text(field.annotation) and field.annotation is not dspy.Reasoning
                     for field in one.signature.fields.values()
                 ),
             )

@@ -7,25 +7,30 @@ class, has its attributes and operators, and equals both.
 
 from __future__ import annotations
 
-import dis
 import enum
-import inspect
 import operator
+import sys
 import types
-from collections.abc import Callable, Iterator
-from datetime import date
+from collections.abc import Callable
 from functools import lru_cache
-from itertools import pairwise
 from typing import Any
 
+from meshnode.core.run_warnings import warn
 from meshnode.core.user_types import StandIn
-from meshnode.programs.referenced_globals import names_in
+from meshnode.programs.tasks.expected_forms import ANY_FORM, Forms
 
 _ITEM_METHODS = ("__getitem__", "__iter__", "__len__")
-_CONVERSIONS = {"__bool__": bool, "__float__": float, "__int__": int, "__abs__": abs, "__hash__": hash}
-_OPERATORS = ("lt", "le", "gt", "ge", "add", "sub", "mul", "truediv")
-_SETS = ("set", "frozenset", "Counter")
-_TEXT_CONVERSIONS = ("value", "name", "str", "isoformat", "fromisoformat", "strftime", "strptime")
+_CONVERSIONS = {
+    "__bool__": bool,
+    "__float__": float,
+    "__int__": int,
+    "__abs__": abs,
+    "__hash__": hash,
+    "__index__": operator.index,
+    "__neg__": operator.neg,
+    "__round__": round,
+}
+_OPERATORS = ("lt", "le", "gt", "ge", "add", "sub", "mul", "truediv", "floordiv", "mod", "pow")
 
 
 class View:
@@ -80,17 +85,19 @@ class _FieldAndMethod(list[Any]):
         return self._method(*arguments)
 
 
-def view_of(plain: Any, typed: Any, exact: tuple[type, ...] = ()) -> Any:
-    """Return a value that serves as both. exact: the types whose objects are returned themselves."""
+def view_of(plain: Any, typed: Any, forms: Forms = ANY_FORM) -> Any:
+    """Return a value that serves as both."""
     if isinstance(typed, StandIn):
         return view_of(plain, types.SimpleNamespace(**typed.held)) if isinstance(typed.held, dict) else plain
     if typed is plain or typed is None or type(plain) not in (dict, list, str):
         return typed
     if type(typed) is type(plain) is list and len(typed) == len(plain):
-        return _unless_unchanged(typed, [view_of(*pair, exact) for pair in zip(plain, typed, strict=True)])
+        return _unless_unchanged(typed, [view_of(*pair, forms) for pair in zip(plain, typed, strict=True)])
     if type(typed) is type(plain) is dict:
-        return _unless_unchanged(typed, {key: view_of(plain.get(key), one, exact) for key, one in typed.items()})
-    if isinstance(typed, (type(plain), *exact)):
+        return _unless_unchanged(typed, {key: view_of(plain.get(key), one, forms) for key, one in typed.items()})
+    if type(plain) is str and isinstance(typed, forms.texts):
+        return plain
+    if isinstance(typed, (type(plain), list, dict, *forms.objects)):
         return typed
     view = _view_class(type(plain), type(typed))(plain)  # type: ignore[arg-type]
     object.__setattr__(view, "_plain", plain)
@@ -116,35 +123,6 @@ def without_views(value: Any) -> Any:
     return value
 
 
-def exact_types(function: Any) -> tuple[type, ...]:
-    """Return the types for which a function gets the objects themselves, because no view could serve it.
-
-    A view fails a test with `is`, and the view of a string has the string's hash.
-    """
-    code = getattr(inspect.unwrap(function), "__code__", None)
-    return () if code is None else _exact_types(code)
-
-
-@lru_cache(maxsize=256)
-def _exact_types(code: types.CodeType) -> tuple[type, ...]:
-    names = names_in(code)
-    operations = list(_operations(code))
-    tests_identity = any(second == "IS_OP" and "CONST" not in first for first, second in pairwise(operations))
-    if tests_identity and "type" in names and "dict" not in names:
-        return (object,)
-    builds_sets = "BUILD_SET" in operations or not names.isdisjoint(_SETS)
-    if builds_sets and names.isdisjoint(_TEXT_CONVERSIONS):
-        return (enum.Enum, date)
-    return (enum.Enum,) if tests_identity else ()
-
-
-def _operations(code: types.CodeType) -> Iterator[str]:
-    yield from (one.opname for one in dis.get_instructions(code))
-    for constant in code.co_consts:
-        if isinstance(constant, types.CodeType):
-            yield from _operations(constant)
-
-
 def _unless_unchanged(original: Any, rebuilt: Any) -> Any:
     """Return the original container if it has the same items, so that changes to it take effect."""
     keys = original if isinstance(original, dict) else range(len(original))
@@ -159,9 +137,10 @@ def _view_class(base: type, kind: type) -> type:
         members |= _operator_methods(name)
     if hasattr(kind, "__len__") and base is not dict:
         members |= {name: _delegated(getattr(kind, name)) for name in _ITEM_METHODS if hasattr(kind, name)}
+    is_text = base is str and hasattr(kind, "serialize_model")  # a type of DSPy, such as Code, stands for its text
     if base is str:
-        members["__hash__"] = str.__hash__
-    if base is not str or not hasattr(kind, "model_dump"):  # dspy.Code, for one, stands for its text
+        members["__hash__"] = str.__hash__ if is_text else _hash_of_text
+    if not is_text:
         members |= {"__str__": _delegated(str), "__format__": _delegated(format)}
     if base is str and hasattr(kind, "replace"):
         members["replace"] = _replace
@@ -180,6 +159,16 @@ def _operator_methods(name: str) -> dict[str, Callable[..., Any]]:
             return getattr(operator, name)(*(one._plain if isinstance(one, View) else one for one in operands))
 
     return {f"__{name}__": apply, f"__r{name}__": lambda view, other: apply(other, view)}
+
+
+def _hash_of_text(view: View) -> int:
+    if sys._getframe(1).f_globals is not vars(enum):  # `Color(view)` looks up a value
+        kind = type(view).__name__
+        warn(
+            f"a {kind} from the data was used as a key, where it matches only its text; convert it first, to a {kind} "
+            "or, with `value[:]`, to a string"
+        )
+    return hash(view._plain)
 
 
 def _replace(view: View, *texts: Any, **fields: Any) -> Any:

@@ -185,6 +185,8 @@ SHAPES = {
     "literal": Shape(Literal["r", "g"], lambda n: "rg"[n % 2]),
     "date": Shape(datetime.date, lambda n: f"2025-01-{n + 1:02}"),
     "datetime": Shape(datetime.datetime, lambda n: f"2025-01-{n + 1:02} 10:30"),
+    "number": Shape(int, int),
+    "flag": Shape(bool, lambda n: n % 2 == 1),
     "numbers": Shape(list[int], lambda n: [n, 1]),
     "models": Shape(list[Line], lambda n: [{"sku": f"s{n}"}, {"count": 2, "sku": "ink"}]),
     "models_by_name": Shape(dict[str, Line], lambda n: {"first": {"sku": f"s{n}"}}),

@@ -21,6 +21,14 @@ from tests.meshnode.integrations.dspy.as_alone.test_matrix import METRIC, file_o
 
 pytestmark = [pytest.mark.xdist_group("shapes"), pytest.mark.filterwarnings("ignore::DeprecationWarning")]
 
+WEIGHTS = {Color.RED: 1}
+HOLIDAYS = {datetime.date(2025, 1, 1)}
+
+
+def weight_of(color):
+    return WEIGHTS.get(color, 0)
+
+
 FOR_JSON = [
     ("model", lambda gold, found: found["result"]["customer"] == gold.result["customer"] == "c0"),
     ("model", lambda gold, found: found.result.get("items")[0]["sku"] == gold.result.items[0]["sku"]),
@@ -38,6 +46,8 @@ FOR_JSON = [
     ("reasoning", lambda gold, found: "of 0" in found.result and " ".join([found.result]) == gold.result),
 ]
 FOR_OBJECTS = [
+    ("enum", lambda gold, found: weight_of(gold.result)),
+    ("date", lambda gold, found: gold.result in HOLIDAYS),
     ("model", lambda gold, found: type(found.result) is type(gold.result) is Order),
     ("model", lambda gold, found: found.result.model_dump() == gold.result.model_dump()),
     ("model", lambda gold, found: gold.result.color is Color.GREEN and [Line(sku="ink")] == gold.result.items),
@@ -68,6 +78,35 @@ def test_a_built_in_metric_compares_typed_values(name, vendor):
     assert [scored(name, metric, n) for n in (0, 1)] == [1, 0]
 
 
+@pytest.mark.parametrize(
+    ("name", "metric"),
+    [
+        ("flag", lambda gold, found: gold.result == found.result and not gold.result and gold.result == "false"),
+        ("flag", lambda gold, found: gold.result is False),
+        ("number", lambda gold, found: gold.result * 2 == 4 == len(range(gold.result)) + int(gold.result.strip())),
+        ("number", lambda gold, found: str(found.result) == gold.result == found.result),
+        ("number", "number@result"),
+        ("numbers", lambda gold, found: gold.result == found.result and gold.result[0] == 2),
+        ("numbers", lambda gold, found: json.loads(gold.result) == found.result),
+        (
+            "model",
+            lambda gold, found: f"{gold.result}" == f"{found.result}" and json.loads(gold.result)["color"] == "g",
+        ),
+    ],
+)
+def test_a_metric_reads_a_csv_cell_as_its_type_or_as_text(name, metric, vendor):
+    row = shapes.row(name, 2, json.dumps(rows(name)[2]["value"]))
+    assert measure(resolve(metric), row, ServedProgram(build(name), [])(row))[0] == 1
+
+
+def test_a_doubtful_key_and_an_invalid_label_get_a_warning(mesh, vendor):
+    data = [rows("enum")[0], rows("enum")[2] | {"result": "Red"}]
+    result = mesh.evaluate("enum", data, metric=lambda gold, found: {Color.RED: 1}.get(gold.result, 0))
+    key, label = sorted(result.warnings)
+    assert "a Color from the data was used as a key" in key
+    assert "'result' is not a valid Color" in label
+
+
 def test_a_judge_is_shown_what_it_is_shown_alone(vendor):
     def judge(gold, found):
         return bool(build("model")(question=gold.question, value=[gold.result, found.result]))
@@ -95,14 +134,15 @@ def test_a_forward_may_convert_its_json_itself(name, convert, vendor):
     assert requests(vendor) == sent
 
 
-@pytest.mark.parametrize("name", ["model", "history", "optional_model"])
+@pytest.mark.parametrize("name", ["model", "history", "optional_model", "number", "flag", "numbers"])
 def test_a_csv_cell_may_hold_json(name, mesh, vendor, tmp_path):
     _, sent = unchanged(name, vendor)
     with (tmp_path / "data.csv").open("w") as file:
         writer = csv.writer(file)
         writer.writerow(rows(name)[0])
         writer.writerows(
-            [json.dumps(one) if isinstance(one, dict) else one for one in row.values()] for row in rows(name)
+            [json.dumps(one) if isinstance(one, dict | list | bool) else one for one in row.values()]
+            for row in rows(name)
         )
     assert mesh.evaluate(name, tmp_path / "data.csv", metric=METRIC).score == 50
     assert set(requests(vendor)) == set(sent)

@@ -1,0 +1,83 @@
+"""Finds the values for which user code needs one form, because a view (see `value_views`) could not serve it.
+
+A view fails a test with `is`, has the hash of its string, and cannot have the length of both a list and its JSON text.
+"""
+
+from __future__ import annotations
+
+import dis
+import enum
+import inspect
+import types
+from collections.abc import Iterable, Iterator
+from datetime import date
+from functools import lru_cache
+from itertools import islice, pairwise
+from typing import Any, NamedTuple
+
+from meshnode.programs.referenced_globals import ReferencedGlobals, names_in
+
+_KEY_TYPES = (enum.Enum, date, int, float)
+_SETS = ("set", "frozenset", "Counter")
+_TEXT_CONVERSIONS = ("value", "name", "str", "isoformat", "fromisoformat", "strftime", "strptime")
+_PARSERS = ("loads", "literal_eval", "eval", "validate_json")
+
+
+class Forms(NamedTuple):
+    """objects: the types of which code gets the objects themselves. texts: those of which it gets a cell's text."""
+
+    objects: tuple[type, ...] = ()
+    texts: tuple[type, ...] = ()
+
+
+ANY_FORM = Forms()
+
+
+def expected_forms(function: Any, owner: Any = None) -> Forms:
+    """Return the forms that a function and the user code that it calls need. owner: its `self`."""
+    function = inspect.unwrap(getattr(function, "__func__", function))
+    if not inspect.isfunction(function):
+        return ANY_FORM
+    forms = _of_function(function)
+    if owner is None:
+        return forms
+    attributes = (inspect.getattr_static(owner, name, None) for name in names_in(function.__code__))
+    return forms._replace(objects=(*forms.objects, *_key_types(attributes)))
+
+
+@lru_cache(maxsize=256)
+def _of_function(function: types.FunctionType) -> Forms:
+    own_names = names_in(function.__code__)
+    if "type" in own_names and "dict" not in own_names and enum.Enum in _identity_types(function.__code__):
+        return Forms((object,))
+    functions = ReferencedGlobals(function).functions or [function]
+    names = {name for one in functions for name in names_in(one.__code__)}
+    objects = {kind for one in functions for kind in _identity_types(one.__code__)}
+    objects.update(_key_types(one.__globals__.get(name) for one in functions for name in names_in(one.__code__)))
+    operations = {step.opname for one in functions for step in _steps(one.__code__)}
+    if ("BUILD_SET" in operations or not names.isdisjoint(_SETS)) and names.isdisjoint(_TEXT_CONVERSIONS):
+        objects |= {enum.Enum, date}
+    return Forms(tuple(objects), () if names.isdisjoint(_PARSERS) else (list, dict))
+
+
+def _identity_types(code: types.CodeType) -> Iterator[type]:
+    """Yield a likely type for each test with `is`."""
+    for operand, step in pairwise(_steps(code)):
+        if step.opname == "IS_OP" and "CONST" not in operand.opname:
+            yield enum.Enum
+        elif step.opname == "IS_OP" and isinstance(operand.argval, bool):
+            yield bool
+
+
+def _key_types(values: Iterable[Any]) -> Iterator[type]:
+    """Yield the type of the keys of each lookup table among these values."""
+    for value in values:
+        if isinstance(value, dict | set | frozenset):
+            yield from (type(key) for key in islice(value, 1) if isinstance(key, _KEY_TYPES))
+
+
+def _steps(code: types.CodeType) -> Iterator[dis.Instruction]:
+    yield from dis.get_instructions(code)
+    for constant in code.co_consts:
+        if isinstance(constant, types.CodeType):
+            yield from _steps(constant)
