@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any
 
 import dspy
@@ -17,6 +17,7 @@ from meshnode.integrations.dspy.codec import Classes, encode_lossy
 from meshnode.integrations.dspy.internals import UsageTracker
 from meshnode.integrations.dspy.signatures import signature_as_data_lossy
 from meshnode.integrations.dspy.structure import named_predictors, submodules
+from meshnode.integrations.dspy_hooks import wrap
 from meshnode.integrations.dspy_provider import SETTING
 from meshnode.integrations.dspy_requests import OBSERVER_SETTING
 from meshnode.programs.tasks.observation import current_observer
@@ -78,6 +79,20 @@ class FailureCallback(BaseCallback):
         """Record that a tool was called."""
         del call_id, instance, inputs
         self.called_tool = True
+
+
+def _callbacks_of_user(original: Callable[[Any], Any], instance: Any) -> Any:
+    """Notify a `FailureCallback` of a tool directly. Any callback changes the traceback that ReAct shows the model."""
+    callbacks = original(instance)
+    if not isinstance(instance, dspy.Tool):
+        return callbacks
+    for callback in callbacks:
+        if isinstance(callback, FailureCallback):
+            callback.called_tool = True
+    return [callback for callback in callbacks if not isinstance(callback, FailureCallback)]
+
+
+wrap("dspy.utils.callback", "_get_active_callbacks", _callbacks_of_user)
 
 
 class Recording:

@@ -7,6 +7,7 @@ import json
 import re
 import select
 import socket
+import traceback
 
 import dspy
 import pytest
@@ -105,6 +106,17 @@ def test_a_doubtful_key_and_an_invalid_label_get_a_warning(mesh, vendor):
     key, label = sorted(result.warnings)
     assert "a Color from the data was used as a key" in key
     assert "'result' is not a valid Color" in label
+
+
+def test_a_failed_tool_has_the_traceback_that_it_has_alone():
+    class Agent(dspy.Module):
+        def forward(self):
+            try:
+                return dspy.Tool(lambda: 1 / 0)()
+            except ZeroDivisionError:
+                return {"observation": traceback.format_exc()}
+
+    assert ServedProgram(Agent(), [])({}) == Agent()()
 
 
 def test_a_judge_is_shown_what_it_is_shown_alone(vendor):
