@@ -38,7 +38,8 @@ class Machine:
         """Run a command, and return its stdout followed by its stderr."""
         done = COMMANDS.run(*line.split(), env=self.environment, cwd=self.home, timeout_s=2 * PATIENCE_S)
         assert done.returncode == code, done.stdout + done.stderr
-        assert not code or len(done.stderr.splitlines()) == 1, done.stderr
+        errors = [one for one in done.stderr.splitlines() if not one.startswith("warning: ")]
+        assert not code or len(errors) == 1, done.stderr
         return done.stdout + done.stderr
 
     def json(self, line: str):

@@ -77,8 +77,6 @@ register_copied_classes(demos.BootstrappedProgram)
 class ServedProgram:
     """Wraps a built `dspy.Module` for a worker: `(inputs) -> dict`, or an awaitable for `acall`."""
 
-    _state_warnings: tuple[str, ...] = ()  # repeated by every task, because a built state serves many runs
-
     def __init__(
         self,
         module: Any,
@@ -102,6 +100,7 @@ class ServedProgram:
         self._metrics = metrics
         self._keeps = keeps
         self._check = check
+        self._state_warnings: tuple[str, ...] = ()  # repeated by every task, because a built state serves many runs
         self._nearest: NearestIndex | None = None
         self._take(Built(module, package=package))
 

@@ -1,5 +1,6 @@
 """One node with a program of each shape, and a model that fills in their fields."""
 
+import asyncio
 import contextlib
 import json
 import re
@@ -42,7 +43,7 @@ def shared_vendor():
 @pytest.fixture
 def vendor(shared_vendor):
     shared_vendor.take()
-    with dspy.context(lm=shapes.model()):
+    with dspy.context(lm=shapes.model()), asyncio.Runner():  # LiteLLM would create a loop, and never close it
         yield shared_vendor
 
 
