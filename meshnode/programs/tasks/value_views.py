@@ -12,7 +12,7 @@ import operator
 import sys
 import types
 from collections.abc import Callable
-from functools import lru_cache
+from functools import cache, lru_cache
 from typing import Any
 
 from meshnode.core.run_warnings import warn
@@ -31,6 +31,10 @@ _CONVERSIONS = {
     "__round__": round,
 }
 _OPERATORS = ("lt", "le", "gt", "ge", "add", "sub", "mul", "truediv", "floordiv", "mod", "pow")
+_MUTATORS = (
+    "append", "extend", "insert", "remove", "pop", "popitem", "clear", "sort", "reverse", "update", "setdefault",
+    "__setitem__", "__delitem__", "__iadd__", "__imul__", "__ior__",
+)  # fmt: skip
 
 
 class View:
@@ -38,6 +42,7 @@ class View:
 
     _plain: Any
     _typed: Any
+    _changed: set[str]  # the object's fields that no longer match the plain value
 
     @property  # type: ignore[misc]
     def __class__(self) -> Any:
@@ -48,9 +53,11 @@ class View:
             return object.__getattribute__(self, name)
         field = getattr(self._typed, name)
         plain = self._plain.get(name) if isinstance(self._plain, dict) else None
-        value = view_of(plain, field) if isinstance(plain, dict | list) else field
-        if type(value) is list and hasattr(self._plain, name):
-            return _FieldAndMethod(value, getattr(self._plain, name))
+        if name in self._changed or not isinstance(plain, dict | list):
+            return field
+        value = view_of(plain, field)
+        if type(value) in (list, dict) and (value is not field or hasattr(dict, name)):
+            return _container_class(type(value))(value, self, name)  # type: ignore[arg-type]
         return value
 
     def __getattr__(self, name: str) -> Any:
@@ -59,7 +66,8 @@ class View:
         return getattr(self._typed, name)
 
     def __setattr__(self, name: str, value: Any) -> None:
-        setattr(self._typed, name, value)
+        setattr(self._typed, name, without_views(value))
+        self._changed.add(name)
 
     def __eq__(self, other: object) -> bool:
         return bool(self._typed == without_views(other) or self._plain == other)
@@ -74,15 +82,36 @@ class View:
         return view_of, (self._plain, self._typed)
 
 
-class _FieldAndMethod(list[Any]):
-    """A field that has the name of a method, such as `items`, which `json.dumps` calls."""
+class _Container:
+    """A copy of a list or dict field whose items are views. Changes to it are written to the object."""
 
-    def __init__(self, items: list[Any], method: Callable[..., Any]) -> None:
-        super().__init__(items)
-        self._method = method
+    def __init__(self, items: Any, owner: View, name: str) -> None:
+        super().__init__(items)  # type: ignore[call-arg]
+        self._owner = owner
+        self._name = name
 
     def __call__(self, *arguments: Any) -> Any:
-        return self._method(*arguments)
+        """Serve as the dict method of the field's name, such as `items`, which `json.dumps` calls."""
+        return getattr(dict, self._name)(self._owner, *arguments)
+
+    def __reduce_ex__(self, _protocol: Any) -> Any:
+        items = self.copy()  # type: ignore[attr-defined]
+        return type(items), (items,)
+
+
+@cache
+def _container_class(base: type) -> type:
+    def writing_through(method: Callable[..., Any]) -> Callable[..., Any]:
+        def change(container: _Container, *arguments: Any, **options: Any) -> Any:
+            result = method(container, *arguments, **options)
+            vars(container._owner._typed)[container._name] = without_views(container)  # also if it is frozen
+            container._owner._changed.add(container._name)
+            return result
+
+        return change
+
+    mutators = {name: writing_through(getattr(base, name)) for name in _MUTATORS if hasattr(base, name)}
+    return type(base.__name__, (_Container, base), mutators)
 
 
 def view_of(plain: Any, typed: Any, forms: Forms = ANY_FORM) -> Any:
@@ -99,9 +128,10 @@ def view_of(plain: Any, typed: Any, forms: Forms = ANY_FORM) -> Any:
         return plain
     if isinstance(typed, (type(plain), list, dict, *forms.objects)):
         return typed
-    view = _view_class(type(plain), type(typed))(plain)  # type: ignore[arg-type]
+    view = _view_class(type(plain), type(typed))(_copied(plain))  # type: ignore[arg-type]
     object.__setattr__(view, "_plain", plain)
     object.__setattr__(view, "_typed", typed)
+    object.__setattr__(view, "_changed", set())
     return view
 
 
@@ -114,13 +144,20 @@ def without_views(value: Any) -> Any:
         if kind is list and list.__ne__(value._plain, value):
             return list.copy(value)  # type: ignore[arg-type]
         return value._typed
-    if type(value) is _FieldAndMethod:
-        value = list(value)
+    if isinstance(value, _Container):
+        value = value.copy()  # type: ignore[attr-defined]
     if type(value) is list:
         return _unless_unchanged(value, list(map(without_views, value)))
     if type(value) is dict:
         return _unless_unchanged(value, {key: without_views(one) for key, one in value.items()})
     return value
+
+
+def _copied(value: Any) -> Any:
+    """Copy the lists and dicts in a value, so that `without_views` notices a change at any depth."""
+    if type(value) is dict:
+        return {key: _copied(item) for key, item in value.items()}
+    return list(map(_copied, value)) if type(value) is list else value
 
 
 def _unless_unchanged(original: Any, rebuilt: Any) -> Any:

@@ -47,6 +47,7 @@ FOR_JSON = [
     ("reasoning", lambda gold, found: "of 0" in found.result and " ".join([found.result]) == gold.result),
 ]
 FOR_OBJECTS = [
+    ("model", lambda gold, found: found.result.items.pop() and not found.result.items),
     ("enum", lambda gold, found: weight_of(gold.result)),
     ("date", lambda gold, found: gold.result in HOLIDAYS),
     ("model", lambda gold, found: type(found.result) is type(gold.result) is Order),
@@ -117,6 +118,26 @@ def test_a_failed_tool_has_the_traceback_that_it_has_alone():
                 return {"observation": traceback.format_exc()}
 
     assert ServedProgram(Agent(), [])({}) == Agent()()
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        lambda order: order.items.append(Line(sku="pencil")),
+        lambda order: order.items.__setitem__(0, Line(sku="pencil")),
+        lambda order: setattr(order.items[0], "sku", "pencil"),
+        lambda order: order["items"].append({"sku": "pencil"}),
+        lambda order: order.update(customer="pencil"),
+    ],
+)
+def test_a_change_to_an_input_reaches_the_model(change, vendor):
+    class Changes(shapes.Renames):
+        def forward(self, question, value):
+            change(value)
+            return self.step(question=question, value=value)
+
+    ServedProgram(Changes(shapes.signature_of("model")), [])(rows("model")[0])
+    assert "pencil" in requests(vendor)[0]
 
 
 def test_a_judge_is_shown_what_it_is_shown_alone(vendor):
