@@ -37,6 +37,10 @@ class ChannelSet:
         for router in self._routers.values():
             router.drop_peer(peer)
 
+    def reset_links(self, why: str) -> set[str]:
+        """Close all links as lost, because their route has failed. Return the peers that were in use."""
+        return {peer for router in self._routers.values() for peer in router.peers.reset(why)}
+
     def peers(self) -> frozenset[str]:
         """The peers introduced by `set_peer`."""
         return frozenset(peer.id for router in self._routers.values() for peer in router.peers if peer.introduced)

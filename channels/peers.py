@@ -229,6 +229,15 @@ class Peers:
             self.gone.add(peer.traffic)
             self._lost(peer, why)
 
+    def reset(self, why: str) -> list[str]:
+        """Close every path, so that the next use dials without backoff. Return the ids of the active peers."""
+        peers = [peer for peer in self.awake() if not peer.here]
+        for peer in peers:
+            peer.failures = 0
+            peer.try_at = -math.inf
+            self._close_paths(peer, why, peer.paths)
+        return [peer.id for peer in peers]
+
     def _close_paths(self, peer: Peer, why: str, paths: list[Path]) -> None:
         opening, peer.opening = peer.opening, None
         lost = peer.path in paths or (opening is not None and peer.path is None)
@@ -288,6 +297,11 @@ class Peers:
         path.owner = peer
         if peer.path is not None and peer.path.outbound and self._is_idle(peer, now, 2 * RETIRE_EARLY_FRACTION):
             self._close(peer, peer.path)  # the peer retired the old path and opened this one
+        if not path.outbound:
+            # A peer dials again only after it has given up its earlier path, whose end may never reach us.
+            for abandoned in [one for one in peer.paths if not one.outbound and not one.expiring]:
+                self._wire.disconnect(abandoned)
+                self.on_down(abandoned, now, "it has reconnected")
         peer.used_at = now
         if peer.opening is path:
             peer.opening = None

@@ -186,6 +186,10 @@ class Channels(Protocol):
         """Remove a peer: close its links and fail its pending requests with `Unreachable`."""
         ...
 
+    def reset_links(self, why: str) -> set[str]:
+        """Close all links as lost, because their route has failed. Return the peers that were in use."""
+        ...
+
     def peers(self) -> frozenset[str]:
         """Return the ids of the registered peers."""
         ...

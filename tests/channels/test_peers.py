@@ -164,3 +164,19 @@ def test_accepted_connection_gets_the_handshake_timeout() -> None:
         now += 0.025
         peers.sweep(now)
     assert now == pytest.approx(12.0, abs=0.1)
+
+
+def test_a_peer_that_dials_again_is_answered_on_its_new_path() -> None:
+    peers, lost, wire = make()
+    abandoned = connected(peers, "x", 0.0)
+    new = connected(peers, "x", 1.0)
+    assert peers.get("x").path is new
+    assert wire.disconnected == [abandoned]
+    assert lost == [peers.get("x")]
+
+
+def test_an_expiring_path_stays_beside_its_replacement() -> None:
+    peers, lost, wire = make()
+    connected(peers, "x", 0.0).expiring = True
+    connected(peers, "x", 1.0)
+    assert wire.disconnected == lost == []
