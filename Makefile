@@ -107,6 +107,7 @@ SEEDED += tests/simulation/raft/test_rollback.py
 SEEDED += tests/simulation/raft/test_slow.py
 SEEDED += tests/simulation/replication/test_services.py
 SEEDED += tests/simulation/replication/test_slow.py
+SEEDED += tests/simulation/replication/test_silent_hosts.py
 SEEDED += tests/simulation/replication/test_leases.py
 SEEDED += tests/simulation/test_bystanders.py
 SEEDED += tests/simulation/live/test_protocol.py

@@ -31,6 +31,7 @@ log = structlog.get_logger("meshnode.change_feed")
 MAX_LOCAL_ENTRIES = 2_000  # local entries buffered until their predecessors arrive
 MAX_LOCAL_BYTES = 8 << 20  # size limit of that buffer; an entry may hold many writes
 SILENCE_S = 3.0  # silence before another source is tried
+OVERDUE_S = 1.2 * BEAT_S  # the same while a reader is waiting for the only stream
 MAX_STREAMS = 3  # concurrent streams; beyond this the oldest is dropped
 AGAIN_S = 0.02  # initial backoff between attempts
 AGAIN_MAX_S = 10.0
@@ -107,6 +108,8 @@ class FeedFollower:
         self._reported_at = -math.inf
         self._is_throttled = False  # as the source last reported
         self._awaited = 0  # the highest index that it was asked to send without delay
+        self._reader_index = 0  # the highest index that a reader has waited for
+        self._applied_index = 0  # unlike the machine's index, it counts entries without a command
         # Committed local entries by index, waiting for earlier entries to arrive.
         self._own: dict[int, list[bytes]] = {}
         self._own_kept = self._own_bytes = 0
@@ -132,7 +135,9 @@ class FeedFollower:
                 self._send(self._source, _encode(FollowerPosition(self._number, self._machine.index)))
 
     def expect(self, index: int) -> None:
-        """Have a source that delays its parts send the entry at `index` immediately, because a reader is waiting."""
+        """Get the entry at `index` soon, even from a source that delays its parts, because a reader is waiting."""
+        self._reader_index = max(self._reader_index, index)
+        self._wakeup.set()
         is_ahead = asyncio.get_running_loop().time() < self._reported_at + 2 * OWN_PAUSE_S
         if self._source and (is_ahead or self._is_throttled) and index > self._awaited:
             self._awaited = index
@@ -192,8 +197,12 @@ class FeedFollower:
 
     def _silence_s(self) -> float:
         """Return the current silence timeout, after which another source is tried."""
+        is_awaited = self._reader_index > max(self._applied_index, self._machine.index) and len(self._streams) == 1
+        return (OVERDUE_S if is_awaited else SILENCE_S) + self._extension_s()
+
+    def _extension_s(self) -> float:
         since_s = asyncio.get_running_loop().time() - self._late_at
-        return SILENCE_S + self._late_s * max(0.0, 1 - since_s / LATE_FOR_S)
+        return self._late_s * max(0.0, 1 - since_s / LATE_FOR_S)
 
     def expedite(self) -> None:
         """Shorten the reconnect backoff, because a reader is waiting."""
@@ -273,7 +282,7 @@ class FeedFollower:
     def _record_activity(self, stream: _Stream, now: float) -> None:
         """Record activity on a stream and make it the current source."""
         late_s = min(now - stream.last_contact_at - SILENCE_S, LATE_S)
-        if late_s > 0 and late_s >= self._silence_s() - SILENCE_S:
+        if late_s > 0 and late_s >= self._extension_s():
             self._late_s, self._late_at = late_s, now
         stream.last_contact_at = self._quiet_since = now
         if stream.number != self._number or not self._source:
@@ -296,6 +305,7 @@ class FeedFollower:
             if known < len(commands):
                 fresh.append((first + known, commands[known:]))
                 changes += machine.apply_all(*fresh[-1])[1]
+        self._applied_index = part.applied_index
         self._applied(part.applied_index, fresh, changes)
         self._apply_own()
         if part.is_complete:

@@ -80,7 +80,7 @@ class ReadIndexRequests:
             future.set_result(answer.first_index)
 
     def lost(self, peer: str) -> None:
-        """Resolve a peer's pending requests to 0 after a lost connection."""
+        """Resolve a peer's pending requests to 0 once it is disconnected or no longer leads."""
         for requested, future in self._waiting.values():
             if requested == peer and not future.done():
                 future.set_result(0)
@@ -106,6 +106,7 @@ class ReadBarriers:
         awaiting: Callable[[int], None] = lambda _: None,
     ) -> None:
         self.outage: Callable[[], str | None] = lambda: None  # explains a timeout
+        self.confirmed = 0  # rounds that got a read index
         self._awaiting = awaiting
         self._read_index = ask
         self._applied = applied
@@ -117,6 +118,11 @@ class ReadBarriers:
         self._loop: asyncio.AbstractEventLoop | None = None
         self._sweeping: asyncio.TimerHandle | None = None
         self._is_closed = False
+
+    @property
+    def is_waiting(self) -> bool:
+        """Whether a read is waiting for its read index."""
+        return bool(self._queued or self._rounds)
 
     def wait(self, timeout_s: float) -> asyncio.Future[None]:
         """Wait until all previously acknowledged writes are applied locally. Fails with NoLeader or Closed."""
@@ -199,6 +205,7 @@ class ReadBarriers:
                 return
             await asyncio.sleep(PAUSE_S)
             requested = self._read_index()
+        self.confirmed += 1
         self._learned(index, reads)
 
     def _ended(self, task: asyncio.Task[None]) -> None:

@@ -7,7 +7,7 @@ import contextlib
 from collections.abc import Awaitable
 
 from consensus.errors import ConsensusError
-from meshnode.errors import MeshError
+from meshnode.core.runtime.lifetime import Lifetime
 from meshnode.mesh import Mesh
 from meshnode.state.replication.feed_follower import FeedFollower
 from meshnode.state.replication.history import MachineHistory
@@ -39,9 +39,15 @@ class ReadIndexLookup:
         self._directory = directory
         self._requests = requests
         self._history = history
+        self._same_leader = Lifetime()
+
+    def leader_changed(self) -> None:
+        """Fail the lookups in progress, which may be waiting for a silent host, so that they start over."""
+        self._same_leader.close()
+        self._same_leader = Lifetime()
 
     def ask(self, leader: str | None, follower: FeedFollower | None) -> Awaitable[int | None]:
-        """Send the request immediately. The result is None if no replica has a leader."""
+        """Send the request immediately. The result is None if no replica has a leader. Fails with MeshError."""
         pending = None
         if leader is not None and leader != self._mesh.me.node_id:
             pending = self._requests.request(leader, self._history.position)
@@ -62,10 +68,12 @@ class ReadIndexLookup:
         if not self._directory.known:
             await self._directory.locate()
         # The leader comes last if it has just failed to respond, because the link to it may be broken.
-        for source in sorted(self._directory.sources()[:3], key=lambda node: node == leader):
-            try:
-                return await self._mesh.request(source, Barrier(self._history.position), timeout_s=READ_TRY_S)
-            except MeshError:
-                self._directory.avoid(source)
-        self._directory.known = frozenset()  # the replicas may have changed
-        return None
+        sources = sorted(self._directory.sources()[:3], key=lambda node: node == leader)
+        async with self._same_leader.guard():
+            found = await self._directory.ask_in_turn(sources, self._ask_replica)
+        if found is None:
+            self._directory.known = frozenset()  # the replicas may have changed
+        return found
+
+    async def _ask_replica(self, source: str) -> int:
+        return await self._mesh.request(source, Barrier(self._history.position), timeout_s=READ_TRY_S)

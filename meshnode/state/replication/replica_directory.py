@@ -7,17 +7,22 @@ in turn.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from pathlib import Path
+from typing import TypeVar
 
 from channels.rng import chance
+from meshnode.core.staggered import first_result
 from meshnode.errors import MeshError
 from meshnode.mesh import Mesh
 from meshnode.state.replication.messages import LocateLeader, RaftView, Replicas
 from meshnode.state.replication.quorum_diagnosis import QuorumDiagnosis
 
+T = TypeVar("T")
+
 AVOID_S = 10.0
-MAX_LOOKUPS = 4  # peers queried per lookup, one at a time
+STAGGER_S = 0.4  # before the next peer is asked too
+MAX_LOOKUPS = 4  # peers queried per lookup
 LOOKUP_TIMEOUT_S = 1.0
 STUCK_S = 8.0  # far longer than an election
 STUCK = (
@@ -83,18 +88,47 @@ class ReplicaDirectory:
     async def locate(self) -> None:
         """Query peers for the leader and replicas."""
         self.known = frozenset()
+        await self._query(self.others())
+
+    async def check_leader(self, leader: str) -> None:
+        """Ask other nodes whether an unresponsive leader has been replaced."""
+        others = [node for node in self.others() if node != leader]
+        if others:
+            await self._query(others)
+
+    async def _query(self, nodes: list[str]) -> None:
         now = asyncio.get_running_loop().time()
-        nearest = sorted(self.others(), key=lambda node: (self._avoided_until(node, now), not self._is_linked(node)))
-        for node in nearest[:MAX_LOOKUPS]:
+        # Voters come first, because other nodes hear of a new leader later.
+        nearest = sorted(
+            nodes,
+            key=lambda node: (
+                node not in self.replicas.voters,
+                self._avoided_until(node, now),
+                not self._is_linked(node),
+            ),
+        )
+        if await self.ask_in_turn(nearest[:MAX_LOOKUPS], self._ask_for_leader) is None:
+            self.note_leader(None)
+
+    async def _ask_for_leader(self, node: str) -> str | None:
+        located = await self._mesh.request(node, LocateLeader(), timeout_s=LOOKUP_TIMEOUT_S)
+        self.learn(located)
+        return located.leader
+
+    async def ask_in_turn(self, nodes: list[str], ask: Callable[[str], Awaitable[T | None]]) -> T | None:
+        """Return the first result that is not None. Nodes that raise MeshError, or are overtaken, are avoided."""
+
+        async def attempt(node: str) -> T | None:
             try:
-                located = await self._mesh.request(node, LocateLeader(), timeout_s=LOOKUP_TIMEOUT_S)
+                return await ask(node)
             except MeshError:
                 self.avoid(node)
-                continue
-            self.learn(located)
-            if located.leader is not None:
-                return
-        self.note_leader(None)
+                return None
+            except asyncio.CancelledError:
+                self.avoid(node)
+                raise
+
+        return await first_result(nodes, attempt, stagger_s=STAGGER_S)
 
     def learn(self, located: RaftView) -> None:
         """Record the replicas and leader that a peer reported."""

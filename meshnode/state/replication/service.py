@@ -35,6 +35,7 @@ from meshnode.state.replication.commands import MachineCommandCodec, refusal_err
 from meshnode.state.replication.feed_follower import FeedFollower
 from meshnode.state.replication.handover import retire, step_down
 from meshnode.state.replication.history import MachineHistory
+from meshnode.state.replication.leader_check import LeaderCheck
 from meshnode.state.replication.leader_route import ForwardProposal, LeaderRoute
 from meshnode.state.replication.linearizable_reads import ReadBarriers, ReadIndexRequests, failed, no_wait
 from meshnode.state.replication.listeners import ChangeListeners, Listener
@@ -138,6 +139,11 @@ class Replication:
             ask=self._read_index, applied=lambda: self._feed.applied_index, awaiting=self._on_awaiting
         )
         self._barriers.outage = self._outage
+        self._leader_check = LeaderCheck(
+            is_waiting=self.awaits_leader,
+            responses=lambda: self._own.committed + self._barriers.confirmed,
+            look=self._check_leader,
+        )
         self.freshness = Freshness(self.follow, self._outage)
         self._history = MachineHistory(
             mesh, self.machine, self.freshness, data_dir, applied=lambda: self._feed.applied_index, changed=self._resync
@@ -156,6 +162,7 @@ class Replication:
         A client runs a core only if it created the mesh, and holds the state until nodes join. `alone` means that it
         has no seeds and resumes from its stored state.
         """
+        self._supervisor.start("leader check", self._leader_check.run)
         me = self._mesh.me
         has_log = self._data_dir is not None and (self._data_dir / "raft").exists()
         self._feed.is_followed = me.role != "client" or founder or (alone and has_log)
@@ -266,6 +273,10 @@ class Replication:
         # A replica trusts its own core, even if that has no leader; hints may be stale.
         return self._replica.core.leader if self._replica is not None and self._is_member else self._leader_hint
 
+    def awaits_leader(self) -> bool:
+        """Whether a write or a linearizable read of this node is pending."""
+        return self._submission.is_waiting or self._barriers.is_waiting
+
     def status(self) -> RaftView:
         """Return this node's view of the leader, replicas and log progress."""
         replica, applied_index, known = self._replica, self._feed.applied_index, self._directory.replicas
@@ -349,6 +360,7 @@ class Replication:
         spans = self.spans
         span = None if spans is None or spans.should_skip() else spans.begin("propose")
         work = self._submission.submit(command, timeout_s)
+        self._leader_check.requested.set()
         return work if span is None else await_within(span, work)
 
     def check(self, command: Command) -> None:
@@ -470,11 +482,16 @@ class Replication:
             return Proposed([], self.leader)
 
     def _read_index(self) -> Awaitable[int | None]:
+        self._leader_check.requested.set()
         return own_read_index(self._replica) if self._is_member else self._lookup.ask(self._leader_hint, self._follower)
 
     async def _find_leader(self) -> None:
         if not self._is_member:  # a replica learns the leader from its core
             await self._directory.locate()
+
+    async def _check_leader(self) -> None:
+        if not self._is_member and self._leader_hint is not None:
+            await self._directory.check_leader(self._leader_hint)
 
     def _resync(self) -> None:
         """Confirm the state with a leader, after a start or once a divergence has ended."""
@@ -548,7 +565,11 @@ class Replication:
 
     def _on_leader_hint(self, leader: str | None) -> None:
         if leader != self._leader_hint:
+            if self._leader_hint is not None:  # its host may be silent
+                self._directory.avoid(self._leader_hint)
+                self._read_requests.lost(self._leader_hint)
             self._leader_hint = leader
+            self._lookup.leader_changed()
             self._directory.note_leader(self.leader)
             self._leader_changed.set()
             self._submission.leader_changed()

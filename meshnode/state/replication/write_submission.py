@@ -101,7 +101,7 @@ class WriteSubmitter(Generic[C, T]):
 
     commands                       encodes commands and decodes results
     leader()                       returns the leader, or None if unknown
-    look()                         discovers the leader
+    look()                         discovers the leader, if none is known
     on_leader_hint(leader)         reports a leader hint from a peer
     propose(entries)               proposes to the local core when this node leads
     send_one_way(peer, command, body)  sends a one-way Submit. If that fails or the write is traced, a Propose
@@ -143,6 +143,7 @@ class WriteSubmitter(Generic[C, T]):
         self._flights: dict[int, InFlightBatch] = {}
         self._timeouts: Deadlines[InFlightBatch] = Deadlines(self._unanswered)  # timeouts of one-way requests
         self._finding: asyncio.Task[None] | None = None
+        self._last_leader: str | None = None
         self._is_due = False
         self._is_batching = False  # the last batch had several writes
         self._recent_pending = 0  # pending writes at the time of the last response
@@ -182,11 +183,19 @@ class WriteSubmitter(Generic[C, T]):
                     self._flush()
         return future
 
+    @property
+    def is_waiting(self) -> bool:
+        """Whether a write or a request is pending."""
+        return bool(self._open.items or self._flights)
+
     def leader_changed(self) -> None:
         """Resend writes that are in flight to a former leader."""
         leader = self._leader()
         if leader is None:
             return
+        if leader != self._last_leader and self._finding is not None:
+            self._finding.cancel()  # it may be waiting for a silent host
+        self._last_leader = leader
         for number, flight in list(self._flights.items()):
             if flight.leader == leader:
                 continue
@@ -491,8 +500,7 @@ class WriteSubmitter(Generic[C, T]):
 
     def _try_again(self) -> None:
         self._retry = None
-        # An unresponsive leader may have been replaced.
-        self._find()
+        self._flush()
 
     def _expire(self, write: PendingWrite) -> None:
         self._give_up(write, self.outage() or "no answer from a leader in time", NoLeader)
@@ -526,20 +534,20 @@ class WriteSubmitter(Generic[C, T]):
         self._finding = None
         if not task.cancelled():
             task.result()
-            if self._queue and self._open.items:  # a queue of only expired writes would loop forever
-                self._schedule_flush()
+        if self._queue and self._open.items:  # a queue of only expired writes would loop forever
+            self._schedule_flush()
 
     async def _prepare(self) -> None:
         """Wait until there is a leader and a client session, or no write is pending."""
         pause = PAUSE_S
-        await self._find_leader()
         while self._open.items:
+            if self._leader() is None:
+                await self._find_leader()
             leader = self._leader()
             if leader is not None and (self._client is not None or await self._opened(leader)):
                 return
             await asyncio.sleep(pause)
             pause = backoff_delay(pause, PAUSE_MAX_S)
-            await self._find_leader()
 
     async def _opened(self, leader: str) -> bool:
         # Safe to retry: at worst it leaves an idle session behind.

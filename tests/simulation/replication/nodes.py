@@ -25,6 +25,7 @@ from meshnode.state.wal.repair import new_log_epoch
 from tests.simulation.raft.disk import Disk
 
 DEAD_S = 3.0  # failure detection delay
+LINK_TIMEOUT_S = 6.0  # until TCP gives up on a silent host
 VOTERS = 3
 
 
@@ -91,7 +92,7 @@ class Node:
         self.state = Replication(
             self,  # type: ignore[arg-type]  # as much of a mesh as it needs
             send=self._send,
-            is_linked=lambda peer: nodes.reach(self, peer) is not None,
+            is_linked=lambda peer: peer in nodes.silent or nodes.reach(self, peer) is not None,
             fail=self.failures.append,
             data_dir=Path(name),
             voters=VOTERS,
@@ -152,6 +153,8 @@ class Node:
         await self._nodes.network_delay(message)
         target = self._nodes.reach(self, peer)
         if target is None:
+            if peer in self._nodes.silent:
+                await asyncio.sleep(LINK_TIMEOUT_S)
             raise Unreachable(f"{peer} is not reached")
         caller = Caller(self.name, asyncio.get_running_loop().time() + timeout_s)
         response = target._responders[type(message)](message, caller)
@@ -225,6 +228,7 @@ class Nodes:
     def __init__(self, rng: random.Random, count: int) -> None:
         self.rng = rng
         self.cut: set[str] = set()
+        self.silent: set[str] = set()  # cut off too, but the links to them seem to be up
         self.forgotten: set[str] = set()
         self.cut_links: set[frozenset[str]] = set()  # gossip gets around these
         self.homes = {name: PersistentHost(rng, name) for name in (f"n{number}" for number in range(1, count + 1))}
@@ -259,6 +263,11 @@ class Nodes:
             self._closing.add(closing)
             closing.add_done_callback(self._closing.discard)
 
+    def silence(self, name: str) -> None:
+        """Drop all traffic of a host without closing its connections, as a power failure does."""
+        self.cut.add(name)
+        self.silent.add(name)
+
     async def close(self) -> None:
         """Stop all nodes."""
         for name in self.homes:
@@ -280,7 +289,7 @@ class Nodes:
         """Deliver a message in order; it is lost if either end crashes first."""
         loop, found = asyncio.get_running_loop(), self.reach(source, target)
         if found is None:
-            return False
+            return target in self.silent
         due = loop.time() + self.delay_s + self.rng.uniform(0.0005, 0.002)
         due = max(due, self._arrivals.get((source.name, target), 0.0) + 1e-6) + size / self.bytes_per_s
         self._arrivals[source.name, target] = due
