@@ -75,7 +75,7 @@ class RelayNetwork:
         self._membership = membership
         carrier, envelope, local_channels = self._carrier, self._envelope, self._local_channels
         self._relay = Relay(membership, envelope, self.routes, carrier, self.receive, local_channels)
-        self._uplink = Uplink(
+        self.uplink = Uplink(
             membership,
             envelope,
             self._policy.seeds,
@@ -86,7 +86,7 @@ class RelayNetwork:
         gossip = "UDP" if isinstance(carrier, UdpTransport) else "TCP"
         self._dial_back = DialBack(carrier, envelope, gossip, lambda source: self.monitor.correct_address(source))
         self.monitor: AddressMonitor = AddressMonitor(
-            membership, self._policy, self._dial_back, self._relay, self._uplink
+            membership, self._policy, self._dial_back, self._relay, self.uplink
         )
         if self.port is not None:
             self.port.handlers[protocol.PREFIX] = self._relay.accept
@@ -97,19 +97,15 @@ class RelayNetwork:
             if self.port is None and self._membership.me.role == "node":
                 return {"status": "ok", "cannot_relay": "another process uses the TCP port"}
             return {"status": "ok", "relaying_for": len(self._relay.attached()), "tunnels": self._relay.tunnels}
-        if self._uplink.relay:
-            return {"status": "ok", "outbound_only": self.monitor.reason, "relay": self._uplink.endpoint}
-        problem = f"this node is outbound-only and reaches no relay: {self._uplink.problem or 'connecting'}"
+        if self.uplink.relay:
+            return {"status": "ok", "outbound_only": self.monitor.reason, "relay": self.uplink.endpoint}
+        problem = f"this node is outbound-only and reaches no relay: {self.uplink.problem or 'connecting'}"
         return {"status": "degraded", "outbound_only": self.monitor.reason, "problem": problem}
 
     def stop_relaying(self) -> list[str]:
         """Accept no more members, and return the node ids of the attached ones."""
         self._relay.is_stopping = True
         return self._relay.attached()
-
-    async def find_relay(self) -> str:
-        """Return the endpoint of a member that would relay for this node. Raises OSError."""
-        return await self._uplink.find_relay()
 
     # Gossip.
 
@@ -125,17 +121,17 @@ class RelayNetwork:
         """Close all sockets, sessions and tunnels."""
         if self.port is not None:
             await self.port.close()
-        await asyncio.gather(self._uplink.close(), self._relay.close(), self._dial_back.close())
+        await asyncio.gather(self.uplink.close(), self._relay.close(), self._dial_back.close())
         await self._carrier.close()
 
     def send(self, address: str, datagram: bytes) -> None:
         """Send to a real or virtual address without a delivery guarantee."""
-        is_outbound_only = self._uplink.is_active
+        is_outbound_only = self.uplink.is_active
         route = self.routes.route_of(address) if is_outbound_only else parse_route(address)
         if route is None:
             self._carrier.send(address, datagram)
         elif is_outbound_only:
-            self.counters["relayed" if self._uplink.send(route, datagram) else "relay_dropped"] += 1
+            self.counters["relayed" if self.uplink.send(route, datagram) else "relay_dropped"] += 1
         else:
             self._relay.forward(Route(self._node_id), route, datagram)
 
@@ -184,7 +180,7 @@ class RelayNetwork:
         if not self.monitor.reason:
             return None
         reason = f"{self._membership.me.name} is outbound-only; use a member that can be dialed as the seed"
-        return JoinRejection(request.nonce, self._node_id, reason, retry=True, redirect=self._uplink.endpoint)
+        return JoinRejection(request.nonce, self._node_id, reason, retry=True, redirect=self.uplink.endpoint)
 
     def on_dial_back(self, message: DialBackRequest | DialBackReport, source: str) -> None:
         """Handle a message of a dial-back check."""
@@ -198,16 +194,16 @@ class RelayNetwork:
     def is_needed(self, peer: str) -> bool:
         """Whether a connection to the peer must go through a relay."""
         route = self.routes.route_to(peer)
-        return route is not None and (route.handle != DIRECT or self._uplink.is_active)
+        return route is not None and (route.handle != DIRECT or self.uplink.is_active)
 
     def is_persistent(self, peer: str) -> bool:
         """Whether the peer is this node's relay, or this node is the peer's."""
         route = self.routes.route_to(peer)
-        return peer == self._uplink.relay or (route is not None and route.member == self._node_id)
+        return peer == self.uplink.relay or (route is not None and route.member == self._node_id)
 
     async def dial(self, peer: str, channel: ChannelName) -> socket.socket:
         """Return a connection that leads to a peer's channel. Raises OSError."""
         route = self.routes.route_to(peer)
         if route is None:
             raise ConnectionError("it is no longer a member")
-        return await (self._uplink if self._uplink.is_active else self._relay).connect(route, channel)
+        return await (self.uplink if self.uplink.is_active else self._relay).connect(route, channel)

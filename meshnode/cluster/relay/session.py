@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import socket
+import time
 from collections.abc import Callable
 
 from channels.framed_tcp import FramedConnection, cipher_for
@@ -20,6 +21,7 @@ from meshnode.cluster.relay.routes import ROUTE_BYTES, Route, decode_route
 HEARTBEAT_S = 1.0
 #: Counted in this node's own heartbeats, so that a stalled or suspended process does not blame its peer.
 MAX_MISSED_HEARTBEATS = 5
+OVERDUE_S = 1.1 * HEARTBEAT_S
 MAX_UNSENT_BYTES = 256 << 10
 TOKEN_BYTES = 16
 _HEARTBEAT, _DATAGRAM, _DIAL = range(3)
@@ -39,6 +41,7 @@ class Session:
         self._on_datagram = on_datagram
         self._on_dial = on_dial
         self._missed = 0
+        self._received_at = time.monotonic()
         self._closed = asyncio.Event()
         self._frames = FramedConnection(
             connection,
@@ -47,6 +50,11 @@ class Session:
             cipher=cipher_for(key),
             ack_timeout_s=HEARTBEAT_S * MAX_MISSED_HEARTBEATS,
         )
+
+    @property
+    def overdue_in_s(self) -> float:
+        """The time until the peer has missed a heartbeat; negative once it has."""
+        return self._received_at + OVERDUE_S - time.monotonic()
 
     async def run(self) -> None:
         """Deliver incoming frames until the session is closed or lost."""
@@ -83,6 +91,7 @@ class Session:
 
     def _receive(self, kind: int, body: bytes) -> None:
         self._missed = 0
+        self._received_at = time.monotonic()
         if kind == _DATAGRAM and len(body) > ROUTE_BYTES:
             self._on_datagram(decode_route(body), body[ROUTE_BYTES:])
         elif kind == _DIAL and self._on_dial is not None and (channel := _CHANNELS.get(body[TOKEN_BYTES:])):

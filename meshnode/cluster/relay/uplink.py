@@ -23,12 +23,16 @@ from meshnode.cluster.relay.routes import Route, handle_for
 from meshnode.cluster.relay.server import DIAL_BACK_TIMEOUT_S
 from meshnode.cluster.relay.session import Session
 from meshnode.core.backoff import backoff_delay
+from meshnode.core.staggered import first_result
 
 log = structlog.get_logger("meshnode.relay")
 
 BACKOFF_S, BACKOFF_MAX_S = 0.1, 4.0
 #: Relays that are tried per round, and the head start that each has over the next.
 MAX_CANDIDATES, STAGGER_S = 8, 0.1
+#: How long an overdue relay may take to respond, on top of twice the time that another one took.
+GRACE_S = 0.3
+_READ_S = 0.01  # after a stall of this node, for the heartbeats that have arrived meanwhile
 
 
 class Uplink:
@@ -56,6 +60,7 @@ class Uplink:
         self._attached = attached
         self._secret = secrets.token_bytes(32)
         self._session: Session | None = None
+        self._has_session = asyncio.Event()
         self._maintaining: asyncio.Task[None] | None = None
         self._tunnels: set[asyncio.Task[None]] = set()
         self.handle = handle_for(self._secret)
@@ -113,30 +118,60 @@ class Uplink:
 
     async def find_relay(self) -> str:
         """Return the endpoint of the first member that would accept a session. Raises OSError."""
-        candidates = self._candidates()
+        return await self._first_accepting(self._candidates())
+
+    async def wait_overdue(self) -> None:
+        """Wait until this node has a relay that has missed a heartbeat."""
+        while await self._has_session.wait():
+            session = self._session
+            if session is not None:
+                await asyncio.sleep(max(0.0, session.overdue_in_s) + _READ_S)
+                if self._is_overdue():
+                    return
+
+    async def find_replacement(self, *, if_stalled: bool) -> str | None:
+        """Return another relay's endpoint if that responds, and the overdue one still does not. Raises OSError.
+
+        if_stalled: also replace a relay whose host accepts connections.
+        """
+        clock = asyncio.get_running_loop().time
+        began = clock()
+        record = self._membership.record(self.relay)
+        current = {self.endpoint, record.address if record is not None else ""}
+        endpoint = await self._first_accepting([one for one in self._candidates() if one not in current])
+        with suppress(OSError):
+            async with asyncio.timeout(GRACE_S + 2 * (clock() - began)):
+                if if_stalled:
+                    await self._probe(self.endpoint)
+                else:
+                    (await protocol.connect(self.endpoint)).close()
+            return None
+        return endpoint if self._is_overdue() else None
+
+    def _is_overdue(self) -> bool:
+        return self._session is not None and self._session.overdue_in_s < 0
+
+    async def _first_accepting(self, candidates: list[str]) -> str:
         reasons: dict[str, str] = {}
 
-        async def probe(endpoint: str, delay_s: float) -> str | None:
-            await asyncio.sleep(delay_s)
+        async def attempt(endpoint: str) -> str | None:
             try:
-                connection, response = await protocol.call(endpoint, self._join_request(), self._envelope)
-                connection.close()
-                self._relay_id(response)
+                await self._probe(endpoint)
             except OSError as error:
                 reasons[endpoint] = protocol.describe_failure(error)
                 return None
             return endpoint
 
-        probes = [asyncio.create_task(probe(one, index * STAGGER_S)) for index, one in enumerate(candidates)]
-        try:
-            for finished in asyncio.as_completed(probes):
-                if (found := await finished) is not None:
-                    return found
-        finally:
-            for task in probes:
-                task.cancel()
-            await asyncio.gather(*probes, return_exceptions=True)
-        raise ConnectionError("; ".join(f"TCP {one}: {reasons[one]}" for one in candidates) or "no member is known")
+        found = await first_result(candidates, attempt, stagger_s=STAGGER_S)
+        if found is None:
+            raise ConnectionError("; ".join(f"TCP {one}: {reasons[one]}" for one in candidates) or "no member is known")
+        return found
+
+    async def _probe(self, endpoint: str) -> None:
+        """Raise OSError unless the member at "host:port" would accept a session."""
+        connection, response = await protocol.call(endpoint, self._join_request(), self._envelope)
+        connection.close()
+        self._relay_id(response)
 
     def _candidates(self) -> list[str]:
         """Return the relays to try: the last one, the seeds, then dialable members (live first, laptops last)."""
@@ -178,6 +213,7 @@ class Uplink:
         assert isinstance(response, JoinResponse)
         self.endpoint, self.problem = endpoint, ""
         self._session = Session(connection, request.key, self._receive, self._on_dial)
+        self._has_session.set()
         if self._membership.mesh_id is not None:
             self._membership.submit_claim(response.alive)  # it may have restarted or moved
         return self._session
@@ -186,6 +222,7 @@ class Uplink:
         if self._session is not None:
             self._session.close()
         self._session, self.relay = None, ""
+        self._has_session.clear()
 
     async def _maintain(self, session: Session | None) -> None:
         loop, backoff_s = asyncio.get_running_loop(), 0.0

@@ -23,6 +23,7 @@ from meshnode.node.core.events import NodeEvents
 from meshnode.node.core.former_mesh import FormerMesh, holds_only_configuration
 from meshnode.node.core.live_topics import LiveTopics
 from meshnode.node.core.reconnect import invite_departed, retry_seeds
+from meshnode.node.core.relay_failover import leave_silent_relays
 from meshnode.node.core.relay_handover import RelayHandover
 from meshnode.node.core.state_backend import NodeStateBackend
 from meshnode.node.core.telemetry import Telemetry
@@ -126,6 +127,7 @@ class CoreComponents(msgspec.Struct, frozen=True, kw_only=True):
             self.secured.save_revocations()  # those of the join, before the node counts as started
             self.supervisor.start("certificates", self.secured.watch_certificates)
         self.supervisor.start("own address", self.network.monitor.run)
+        self.supervisor.start("silent relays", self._leave_silent_relays)
         await self.replication.start(mesh_id, founder=founded or is_founding(config.data_dir), alone=not config.seeds)
         end_founding(config.data_dir)
         if config.role == "node" and config.seeds:
@@ -137,6 +139,9 @@ class CoreComponents(msgspec.Struct, frozen=True, kw_only=True):
         self.supervisor.start("watch peers' state backends", lambda: self.home.watch(self.membership.set_home))
         for feature in self.features:
             await feature.start()
+
+    async def _leave_silent_relays(self) -> None:
+        await leave_silent_relays(self.network, self.membership, self.channels, self.replication.awaits_leader)
 
     async def _retry_seeds(self) -> None:
         await retry_seeds(

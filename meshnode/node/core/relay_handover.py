@@ -76,7 +76,7 @@ class RelayHandover:
     async def _vacate(self, _: VacateRelay, caller: Caller) -> bool:
         relay = caller.peer
         try:
-            endpoint = await self._network.find_relay()
+            endpoint = await self._network.uplink.find_relay()
             peers = await self._expire_links(relay)
             await self._network.monitor.change_relay(endpoint)
         except OSError:

@@ -130,7 +130,7 @@ async def test_a_member_reports_a_lost_relay_and_returns_after_being_declared_de
     server = await nodes.start("server")
     async with TcpRelay(server.ready["gossip"]) as forwarder:
         box = await nodes.start("box", outbound_only=True, seeds=[endpoint_of(forwarder)])
-        components_of(box).network._uplink._candidates = lambda: [endpoint_of(forwarder)]  # loopback has no firewall
+        components_of(box).network.uplink._candidates = lambda: [endpoint_of(forwarder)]  # loopback has no firewall
         forwarder.cut()
         await until(lambda: server.directory.get(box.node_id).state == "dead", "the server to give up")
         await until(lambda: box.directory.get(server.node_id).state == "dead", "the box to give up")
@@ -147,7 +147,7 @@ async def test_a_failed_join_does_not_stop_a_member_from_reconnecting(nodes: Nod
     with socket.socket() as closed:
         closed.bind(("127.0.0.1", 0))
         with pytest.raises(ConnectionRefusedError):
-            await components_of(box).network._uplink.attach(f"127.0.0.1:{closed.getsockname()[1]}")
+            await components_of(box).network.uplink.attach(f"127.0.0.1:{closed.getsockname()[1]}")
     await until(lambda: box.health()["network"]["status"] == "ok", "a new session")
     await request(server, box, "inference")
 
