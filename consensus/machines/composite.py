@@ -245,8 +245,7 @@ class Machine:
     signatures. Rounds are rejected without it, so either all replicas or none must have it.
 
     After `restore`, `jumped_from` is the previous index and `gone` lists the detectable variable removals, for
-    watchers. `diverged_index` is the last entry that a release without format 7 applies differently, or 0: a write that
-    its fence rejected, or a change to a run's account. Snapshots omit it.
+    watchers.
     """
 
     def __init__(self, *, limit_clients: int = 4096, limit_answers: int = 4096, verify: Verify | None = None) -> None:
@@ -256,9 +255,10 @@ class Machine:
         self.format = formats.FIRST
         self.is_watched = True
         self.jumped_from = 0
-        self.diverged_index = 0
+        self._diverged: dict[int, int] = {}  # by format, the last entry whose effect depended on it
+        self._running_index = 0  # the entry whose commands are being applied
         self.gone: list[variables.Change] = []
-        self.variables = variables.Variables()
+        self.variables = variables.Variables(lambda: self.format >= formats.HISTORY_TRIMMING, self._on_trimmed)
         self.sessions = sessions.Sessions()
         self.rounds = rounds.Rounds(verify)
         self.ledger = ledger.Ledger()
@@ -317,6 +317,25 @@ class Machine:
             refusal = self._without_session(command) or self.variables.check(command)
         if refusal is not None:
             raise RefusedByRule(refusal)
+
+    def diverged_index(self, reads: int) -> int:
+        """Return the last entry that a release with formats up to `reads` applies differently, or 0.
+
+        An example is a write that its fence rejected. Snapshots omit this.
+        """
+        return max((index for needed, index in self._diverged.items() if needed > reads), default=0)
+
+    def may_revoke(self, entries: Iterable[bytes], *, is_behind: bool) -> bool:
+        """Return whether one of the entries may unregister the variable of a session from outside it.
+
+        is_behind: this machine may lack acknowledged commands.
+        """
+        for command in _commands_in(entries):
+            if isinstance(command, variables.Unregister):
+                may_be_in_flight = len(self.sessions) > 0 and self.variables.get(command.name) is None
+                if is_behind or may_be_in_flight or self._revoked_by(command) is not None:
+                    return True
+        return False
 
     def snapshot(self, *, reads: int | None = None) -> Iterator[bytes]:
         """Capture the current state as chunks, which can be consumed later or in another thread.
@@ -445,7 +464,7 @@ class Machine:
         except MALFORMED:
             return clients.Malformed()
         if before < formats.RUN_ACCOUNTS <= self.format and self.run_accounts.adopt():
-            self.diverged_index = index
+            self._diverged[formats.RUN_ACCOUNTS] = index
         return Advanced(self.log_ms)
 
     def _advance(self, index: int, data: bytes) -> Outcome:
@@ -467,6 +486,7 @@ class Machine:
     def _run(self, index: int, data: bytes) -> bytes:
         """Execute the command of a Run and return its encoded result."""
         result: Result
+        self._running_index = index
         version = self.version = self._next_version(index)
         try:
             if data.startswith(_SET_PREFIX):  # by far the most frequent
@@ -500,12 +520,27 @@ class Machine:
     def _run_variable(self, index: int, version: int, command: variables.Command) -> Result:
         if type(command) is not variables.Compare and (refusal := self._without_session(command)) is not None:
             if isinstance(command, variables.FENCED):
-                self.diverged_index = index
+                self._diverged[formats.FENCING] = index
             return refusal
+        revoked = self._revoked_by(command) if self.format >= formats.REVOCATION else None
         result, change = self.variables.apply(version, self.log_ms, command)
         if change is not None:
             self._changes.append(change)
+            if revoked is not None:
+                self._run_session(index, version + 1, sessions.Stop(revoked))
+                self._diverged[formats.REVOCATION] = index
         return result
+
+    def _revoked_by(self, command: variables.Command) -> str | None:
+        """Return the session whose variable the command unregisters from outside, if any."""
+        if not isinstance(command, variables.Unregister):
+            return None
+        owner = self.variables.owner(command.name)
+        is_own = isinstance(command, variables.FencedUnregister) and command.session == owner
+        return None if is_own else owner
+
+    def _on_trimmed(self) -> None:
+        self._diverged[formats.HISTORY_TRIMMING] = self._running_index
 
     def _apply_to_ledger(self, index: int, command: ledger.Command) -> ledger.Result:
         accounts = self.run_accounts
@@ -514,7 +549,7 @@ class Machine:
             and isinstance(command, ledger.Limit)
             and accounts.manages(command.account)
         ):
-            self.diverged_index = index
+            self._diverged[formats.RUN_ACCOUNTS] = index
             return self.ledger.check(command) or accounts.limit(command)
         return self.ledger.apply(self.log_ms, command)
 
@@ -528,13 +563,13 @@ class Machine:
     def _apply_to_run(self, index: int, command: runs.Command) -> runs.RunRecord | Refusal:
         has_accounts = self.format >= formats.RUN_ACCOUNTS
         if has_accounts and (refusal := self.run_accounts.check(command)) is not None:
-            self.diverged_index = index
+            self._diverged[formats.RUN_ACCOUNTS] = index
             return refusal
         record = self.runs.apply(command, keeps_ended=self.format >= formats.SINCE[runs.AdoptRun])
         if isinstance(record, runs.RunRecord):
             self._changes.append(record)
             if has_accounts and self.run_accounts.follow(command):
-                self.diverged_index = index
+                self._diverged[formats.RUN_ACCOUNTS] = index
         return record
 
     def _run_all(self, index: int, data: bytes, count: int) -> bytes | list[bytes] | None:
@@ -545,6 +580,7 @@ class Machine:
             return None
         if len(sets.values) != count:
             return None
+        self._running_index = index
         first = self._next_version(index)
         applied = self.variables.apply_sets(first, self.log_ms, sets, is_watched=self.is_watched)
         if applied is None:

@@ -23,7 +23,8 @@ To add a command type:
 
 Fenced writes (variables.py) are the exception. Every release can decode them, so they are never rejected as too early:
 below FENCING, every replica applies them without their fence. Likewise, below RUN_ACCOUNTS a run command leaves the
-ledger alone. A follower of an earlier release applies both kinds in the old way, so it then gets a snapshot.
+ledger alone, and REVOCATION and HISTORY_TRIMMING change the effect of existing commands. A follower of an earlier
+release applies all of these in the old way, so it then gets a snapshot.
 """
 
 from __future__ import annotations
@@ -64,8 +65,14 @@ FENCING = 7
 #: The format from which a run's commands open and close its accounts (run_accounts.py).
 RUN_ACCOUNTS = SINCE[runs.ChargeRun]
 
+#: The format from which a session ends if one of its variables is unregistered, except through that session.
+REVOCATION = 8
+
+#: The format from which old history is dropped to make room for a write.
+HISTORY_TRIMMING = 8
+
 #: The newest format that this release supports.
-NEWEST = max(FENCING, *SINCE.values())
+NEWEST = max(FENCING, REVOCATION, HISTORY_TRIMMING, *SINCE.values())
 
 
 class RaiseFormat(msgspec.Struct, array_like=True, frozen=True, tag=5):

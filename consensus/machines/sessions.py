@@ -1,7 +1,8 @@
 """User sessions with a TTL, as a deterministic state machine.
 
 A session lasts until it is stopped or expires. Expiry uses log time (composite.py), so all nodes end a session at the
-same entry regardless of their clocks. That entry also removes the session's variables.
+same entry regardless of their clocks. That entry also removes the session's variables. Unregistering one of them
+from outside the session stops it too, so that its writes are rejected before another session can take the name.
 
 These are unrelated to the client sessions in raft/client_sessions.py, which deduplicate retried commands.
 """

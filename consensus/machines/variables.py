@@ -11,11 +11,12 @@ watchers:
     16       Unregister(temperature)         removed     0.3   version 16, before 14
 
 `check` runs the same validation as `apply`, so checking before proposing gives the same error unless the state changes
-in between.
+in between. It assumes that history can be trimmed, because the leader raises the state format for that on demand.
 """
 
 from __future__ import annotations
 
+import heapq
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import chain, islice, repeat
@@ -44,6 +45,8 @@ from consensus.machines.values import (
 MAX_VARIABLES = 10_000
 MAX_TOTAL_BYTES = 64 << 20
 """Limit on the strings and metadata in all variable histories, which roughly bounds the snapshot size."""
+TRIMMED_BYTES = 48 << 20
+"""The size to which histories are trimmed at the limit. The margin makes trimming rare. Part of the state format."""
 
 
 class Register(msgspec.Struct, array_like=True, frozen=True, tag="register"):
@@ -255,14 +258,32 @@ class Variable:
         if change.metadata:
             self.has_text = True
 
+    def past_bytes(self) -> int:
+        """Return the size of the history without the current value."""
+        return sum(size_of(change.value, change.metadata) for change in islice(self.history, len(self.history) - 1))
+
 
 class Variables:
-    """The variables by name."""
+    """The variables by name.
 
-    def __init__(self) -> None:
+    may_trim(): whether old history gives way to a write at the size limit. on_trimmed(): called when it has.
+    """
+
+    def __init__(
+        self, may_trim: Callable[[], bool] = lambda: False, on_trimmed: Callable[[], None] = lambda: None
+    ) -> None:
+        self._may_trim = may_trim
+        self._on_trimmed = on_trimmed
         self._by_name: dict[str, Variable] = {}
         self._by_session: dict[str, set[str]] = {}
         self._bytes = 0
+        # At least those with `past_bytes`. The others and the order vary between replicas, and must have no effect.
+        self._trimmable: dict[Variable, None] = {}
+
+    @property
+    def total_bytes(self) -> int:
+        """The size that counts toward MAX_TOTAL_BYTES."""
+        return self._bytes
 
     def __len__(self) -> int:
         return len(self._by_name)
@@ -274,6 +295,11 @@ class Variables:
         """A variable, if there is one by that name."""
         return self._by_name.get(name)
 
+    def owner(self, name: str) -> str | None:
+        """Return the id of the session that owns a variable, or None."""
+        known = self._by_name.get(name)
+        return None if known is None else known.declaration.session
+
     def check(self, command: Command) -> Refusal | None:
         """Return the rejection that the command would get in the current state, or None."""
         if type(command) is Set:
@@ -282,9 +308,9 @@ class Variables:
                 return None
         try:
             if isinstance(command, _WRITES):
-                self._checked_write(command)
+                self._checked_write(command, may_trim=True)
             elif isinstance(command, Register):
-                self._checked_declaration(command)
+                self._checked_declaration(command, may_trim=True)
             else:
                 _check_writer(command.name, command.writer)
         except RefusedByRule as error:
@@ -311,6 +337,8 @@ class Variables:
         value, writer, wall_ms = command.value, command.writer, command.wall_ms
         change = Change(command.name, "set", value, version, known.version, command.metadata, writer, wall_ms, log_ms)
         self._bytes = size
+        if known.has_text:
+            self._trimmable[known] = None
         known.history.append(change)
         known.value, known.version = value, version
         return Written(version), change
@@ -330,6 +358,8 @@ class Variables:
             size = self._size_with(known, sets.values) if known is not None and _is_plain_writer(sets.writers) else -1
             if known is not None and size >= 0:
                 self._bytes = size
+                if known.has_text:
+                    self._trimmable[known] = None
                 return WrittenAll(first, count), self._put_all(known, first, log_ms, sets, is_watched)
         rows = sets.rows()
         if rows is None:
@@ -414,30 +444,29 @@ class Variables:
         """Replace all variables and return those that no longer exist."""
         before, self._by_name = self._by_name, {}
         self._by_session = {}
+        self._trimmable = {}
         self._bytes = 0
         for stored in variables:
             self._put(Variable(stored.declaration, stored.history))
         return [variable for name, variable in before.items() if name not in self._by_name]
 
-    def _checked_declaration(self, command: Register) -> Declaration:
+    def _checked_declaration(self, command: Register, *, may_trim: bool) -> Declaration:
         declaration = checked_declaration(command.declaration)
         name = declaration.name
         _check_writer(name, command.writer)
         known = self._by_name.get(name)
         if known is None and len(self._by_name) >= MAX_VARIABLES:
             raise refuse(name, "limit", f"there are {MAX_VARIABLES} variables already")
-        if (
-            known is None
-            and type(initial := declaration.initial) is Json
-            and self._bytes + size_of(initial, {}) > MAX_TOTAL_BYTES
-        ):
-            raise _size_limit_error(name)
+        if known is None and type(declaration.initial) is Json:
+            size = self._bytes + size_of(declaration.initial, {})
+            if size > MAX_TOTAL_BYTES and not (may_trim and self._fits_without_history(size)):
+                raise _size_limit_error(name)
         differing = None if known is None else difference(known.declaration, declaration)
         if differing is not None:
             raise refuse(name, "conflict", f"it is already declared differently: {differing}")
         return declaration
 
-    def _checked_write(self, command: Set | Compare) -> tuple[Variable, Value, dict[str, str]]:
+    def _checked_write(self, command: Set | Compare, *, may_trim: bool) -> tuple[Variable, Value, dict[str, str]]:
         """Validate a write and return the variable, with the value and metadata to store."""
         name = command.name
         known = self._by_name.get(name)
@@ -451,12 +480,37 @@ class Variables:
             metadata = checked_metadata(name, metadata)
         if command.writer:
             _check_writer(name, command.writer)
-        if (metadata or type(value) in (str, Json)) and self._bytes_with(known, value, metadata) > MAX_TOTAL_BYTES:
-            raise _size_limit_error(name)
+        if _has_size(value, metadata) and self._bytes_with(known, value, metadata) > MAX_TOTAL_BYTES:
+            size = self._bytes + size_of(value, metadata) - size_of(known.value, known.history[-1].metadata)
+            if not (may_trim and self._fits_without_history(size)):
+                raise _size_limit_error(name)
         return known, value, metadata
 
+    def _fits_without_history(self, size: int) -> bool:
+        """Return whether dropping past changes can bring a total size within the limit."""
+        for variable in self._trimmable:
+            if size <= MAX_TOTAL_BYTES:
+                break
+            size -= variable.past_bytes()
+        return size <= MAX_TOTAL_BYTES
+
+    def _trim(self) -> None:
+        """Drop the oldest past changes, down to TRIMMED_BYTES. A history whose past takes no space is left alone."""
+        heap = [(one.history[0].version, one.declaration.name, one.past_bytes()) for one in self._trimmable]
+        heapq.heapify(heap)
+        while heap and self._bytes > TRIMMED_BYTES:
+            _, name, past_bytes = heapq.heappop(heap)
+            if past_bytes:
+                history = self._by_name[name].history
+                dropped = history.popleft()
+                size = size_of(dropped.value, dropped.metadata)
+                self._bytes -= size
+                heapq.heappush(heap, (history[0].version, name, past_bytes - size))
+        self._trimmable = {self._by_name[name]: None for _, name, past_bytes in heap if past_bytes}
+        self._on_trimmed()
+
     def _write(self, version: int, log_ms: int, command: Set | Compare) -> tuple[Result, Change | None]:
-        known, value, metadata = self._checked_write(command)
+        known, value, metadata = self._checked_write(command, may_trim=self._may_trim())
         before = known.version
         result: Result
         if isinstance(command, Compare):
@@ -471,7 +525,10 @@ class Variables:
         change = Change(command.name, "set", value, version, before, metadata, command.writer, command.wall_ms, log_ms)
         if metadata or known.has_text:  # plain numbers, the common case, need no accounting
             self._bytes = self._bytes_with(known, value, metadata)
+            self._trimmable[known] = None
         known.put(change)
+        if self._bytes > MAX_TOTAL_BYTES and _has_size(value, metadata):
+            self._trim()
         return result, change
 
     def _bytes_with(self, known: Variable, value: Value, metadata: dict[str, str]) -> int:
@@ -484,7 +541,7 @@ class Variables:
         return size - size_of(evicted.value, evicted.metadata)
 
     def _register(self, version: int, log_ms: int, command: Register) -> tuple[Result, Change | None]:
-        declaration = self._checked_declaration(command)
+        declaration = self._checked_declaration(command, may_trim=self._may_trim())
         known = self._by_name.get(declaration.name)
         if known is not None:
             return Written(known.version), None
@@ -492,6 +549,8 @@ class Variables:
             declaration.name, "registered", declaration.initial, version, 0, writer=command.writer, log_ms=log_ms
         )
         self._put(Variable(declaration, (change,)))
+        if self._bytes > MAX_TOTAL_BYTES and type(declaration.initial) is Json:
+            self._trim()
         return Written(version), change
 
     def _unregister(self, version: int, log_ms: int, command: Unregister) -> tuple[Result, Change | None]:
@@ -504,6 +563,8 @@ class Variables:
     def _put(self, variable: Variable) -> None:
         declaration = variable.declaration
         self._by_name[declaration.name] = variable
+        if variable.has_text and len(variable.history) > 1:
+            self._trimmable[variable] = None
         self._bytes += sum(size_of(change.value, change.metadata) for change in variable.history)
         if declaration.session is not None:
             self._by_session.setdefault(declaration.session, set()).add(declaration.name)
@@ -511,6 +572,7 @@ class Variables:
     def _remove(self, version: int, log_ms: int, variable: Variable, writer: str) -> Change:
         declaration = variable.declaration
         del self._by_name[declaration.name]
+        self._trimmable.pop(variable, None)
         self._bytes -= sum(size_of(change.value, change.metadata) for change in variable.history)
         if declaration.session is not None:
             names = self._by_session[declaration.session]
@@ -526,6 +588,10 @@ def size_of(value: Value, metadata: dict[str, str]) -> int:
     """Return a change's size for MAX_TOTAL_BYTES. Numbers are bounded by MAX_VARIABLES and MAX_HISTORY instead."""
     size = len(value) if type(value) is str else len(value.text) if type(value) is Json else 0
     return size + sum(len(key) + len(text) for key, text in metadata.items()) if metadata else size
+
+
+def _has_size(value: Value, metadata: dict[str, str]) -> bool:
+    return bool(metadata) or type(value) in (str, Json)
 
 
 def _size_limit_error(name: str) -> RefusedByRule:

@@ -6,7 +6,9 @@ from contextlib import closing
 import pytest
 
 from consensus.machines import formats
-from consensus.machines.variables import Set, fenced
+from consensus.machines.sessions import Start
+from consensus.machines.values import Declaration
+from consensus.machines.variables import Register, Set, fenced
 from meshnode import Config, Node, SessionEnded
 from tests.compatibility.releases import RELEASES
 from tests.compatibility.test_upgrade import Mesh
@@ -50,3 +52,19 @@ async def test_a_session_works_with_an_earlier_leader(tmp_path):
                 await session.variables.set("cursor", 7)
             assert await cursor_on(old) == await node.variables.get("cursor", consistency="linearizable") == 2
             assert node.status()["format"] < formats.FENCING
+
+
+async def test_an_earlier_client_sees_all_variables_of_a_revoked_session_go(tmp_path):
+    with closing(Mesh(tmp_path)) as mesh:
+        async with Node(Config(port=0, http=False, workers=0)) as node:
+            old = await asyncio.to_thread(
+                mesh.start, "38d8a14", "old", node.ready["gossip"], options=("--role", "client")
+            )
+            await node.variables.register("cursor", int, 0)
+            await node.mesh.state.propose(Start("s", "a silent node", 300_000))
+            for name in ("held", "also"):
+                await node.mesh.state.propose(Register(Declaration(name, "int", 0, session="s")))
+            assert await cursor_on(old) == 0
+            await node.variables.unregister("held")
+            assert await cursor_on(old) == 0
+            assert not any(one["session"] for one in await asyncio.to_thread(get, old["http"], "/variables"))

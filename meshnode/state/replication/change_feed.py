@@ -181,13 +181,14 @@ class ChangeFeed:
         sent_replicas: Replicas | None = None
         clock, sent_at = asyncio.get_running_loop().time, -math.inf
         beat_at = clock() + BEAT_S
-        machine, is_older = self._machine, reads is not None and reads < formats.FENCING
+        machine = self._machine
+        supported = formats.NEWEST if reads is None else reads
         corrected_index, sent_ms = 0, machine.log_ms
         try:
             while True:
                 leader, now = self._leader(), clock()
                 index = max(index, min(progress.index, self.applied_index))
-                has_diverged = is_older and corrected_index < machine.diverged_index
+                has_diverged = supported < formats.NEWEST and corrected_index < machine.diverged_index(supported)
                 if index < self._complete_after or (has_diverged and index < self.applied_index):
                     # A follower applies its own writes, and then ignores a snapshot that is not ahead of them. It
                     # cannot have passed an Advance that it has not been sent.

@@ -20,6 +20,7 @@ import structlog
 from consensus.errors import ConsensusError, EntryTooDeep, EntryTooLarge, NotLeader, ProtocolViolation, Refused
 from consensus.machines import formats, runs
 from consensus.machines.composite import Change, Machine, encode_advance, formats_wanted, gives_budget, nests_too_deep
+from consensus.machines.variables import TRIMMED_BYTES
 from consensus.nested_msgpack import MAX_NESTING
 from consensus.raft.configuration import Configuration
 from consensus.raft.effects import (
@@ -241,6 +242,13 @@ class Replica:
         # Budgets also work in earlier formats, in which a member of an earlier release needs no extra snapshots.
         if wanted and gives_budget(entries) and self.common_format() >= formats.RUN_ACCOUNTS:
             wanted.add(formats.RUN_ACCOUNTS)
+        state = self.core.state
+        is_behind = state.leadership is not None and state.applied_index < state.leadership.first_index
+        if wanted and self.machine.may_revoke(entries, is_behind=is_behind):
+            wanted.add(formats.REVOCATION)
+        # Ahead of the limit, since the writes in flight add to the size.
+        if self.machine.variables.total_bytes + state.log.bytes_after(state.applied_index) > TRIMMED_BYTES:
+            wanted.add(formats.HISTORY_TRIMMING)
         for needed in wanted:
             if self.machine.format < needed <= self.supported_format():
                 self.proposed_format = max(self.proposed_format, needed)

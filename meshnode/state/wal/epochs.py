@@ -33,6 +33,10 @@ def advance_to_epoch(machine: Machine, node_id: str, term: int, now: float) -> S
     """Move a machine to the first index of a new epoch, and describe its snapshot. now: the Unix time."""
     epoch = max(int(now * 1e6), max(machine.index, machine.version) + INDEX_GAP)
     term = max(int(now), term + TERM_GAP)
+    # A session may have gained or lost a name since this state, so none of them can be trusted to write.
+    for session in machine.sessions:
+        machine.variables.remove_session(machine.version, machine.log_ms, session.id)
+    machine.sessions.restore([])
     # Watchers go by version, so each value needs a new one to reach those that have seen a later value.
     variables = list(machine.variables)
     for version, variable in enumerate(variables, epoch - len(variables)):

@@ -164,7 +164,7 @@ def test_a_write_through_an_ended_session_is_refused(write, end: str) -> None:
     before = replica.machine.variables.dump()
     assert replica.run(fenced(write, "s")).rule == "session"
     assert replica.machine.variables.dump() == before
-    assert replica.machine.diverged_index == replica.index
+    assert replica.machine.diverged_index(formats.FENCING - 1) == replica.index
 
 
 @pytest.mark.parametrize("write", WRITES)
@@ -190,3 +190,19 @@ def test_a_fenced_write_also_wants_the_format_of_its_value() -> None:
 
     assert wanted(Declaration("v", "list", Json(b"[]", b""))) == {formats.SINCE[Json], formats.FENCING}
     assert wanted(Declaration("v", "int", 0, session="s")) == {formats.FIRST}
+
+
+@pytest.mark.parametrize("state_format", [formats.REVOCATION - 1, formats.REVOCATION])
+@pytest.mark.parametrize("through", [None, "s", "other", "ended"])
+def test_unregistering_from_outside_ends_the_owning_session(state_format: int, through: str | None) -> None:
+    replica = with_variable(state_format)
+    replica.run(Start("other", "node-b", 500))
+    for name in ("held", "also"):
+        replica.run(Register(Declaration(name, "int", 0, session="s")))
+    replica.run(fenced(Unregister("held"), through) if through else Unregister("held"))
+    is_revoked = state_format == formats.REVOCATION and through in (None, "other")
+    assert replica.machine.diverged_index(formats.REVOCATION - 1) == (replica.index if is_revoked else 0)
+    assert (replica.machine.variables.get("also") is None) == is_revoked
+    assert isinstance(replica.run(fenced(Set("v", 1), "s")), Refusal) == is_revoked
+    versions = [change.version for change in replica.changes if not isinstance(change, SessionChange)]
+    assert versions == sorted(set(versions))

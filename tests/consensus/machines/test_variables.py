@@ -269,7 +269,7 @@ def test_total_text_size_is_bounded_and_excludes_evicted_history() -> None:
         assert variables.apply(index, 0, Set("full", text))[0] == Written(index)
     left = MAX_TOTAL_BYTES // MAX_TEXT_LENGTH - 1000 - 2
     assert left > 0
-    results = apply(variables, *[Set("rest", text)] * (left + 1), first_index=5000)
+    results = [variables.apply(5000 + at, 0, Set("rest", text))[0] for at in range(left + 1)]  # without trimming
     assert results[:left] == [Written(5000 + at) for at in range(left)]
     assert (results[left].subject, results[left].rule) == ("rest", "limit")
     assert apply(variables, Set("full", text), first_index=6000) == [Written(6000)]  # evicts as much as it adds

@@ -10,6 +10,7 @@ from meshnode import App, Config, InvalidInput, Node
 from meshnode.state.variable_declarations import declare
 from meshnode.state.variables import Variables
 from tests.meshnode.instant_state import InstantState
+from tests.meshnode.nodes import Nodes
 from tests.support.internals import components_of
 from tests.support.waiting import until
 
@@ -185,3 +186,13 @@ async def test_a_client_that_begins_a_mesh_keeps_its_variables_until_there_are_n
             assert await client.variables.get("temperature", consistency="linearizable") == 0.3
             await until(lambda: components_of(node).replication.status().voters == (node.node_id,))
             assert await client.variables.get("temperature", consistency="linearizable") == 0.3
+
+
+async def test_old_history_gives_way_at_the_size_limit(nodes: Nodes) -> None:
+    variables = (await nodes.start("n1")).variables
+    names = [f"v{number}" for number in range(500)]
+    await asyncio.gather(*(variables.register(name, str, "", timeout_s=60) for name in names))
+    for letter in "abcdefghijklmnop":
+        await asyncio.gather(*(variables.set(name, letter * 10_000, timeout_s=60) for name in names))
+    assert await variables.get("v0") == "p" * 10_000
+    assert 8 < len(await variables.history("v0")) < 16
