@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import sys
-from collections.abc import Mapping
-from contextlib import ExitStack, suppress
+from collections.abc import Iterator, Mapping
+from contextlib import ExitStack, contextmanager, suppress
 from types import TracebackType
 from typing import Any, TypeVar
 
@@ -15,6 +15,7 @@ from meshnode.core.runtime.streams import BlockingStream
 from meshnode.core.task_context import SESSION_SETTING
 from meshnode.errors import Closed
 from meshnode.mesh import Consistency
+from meshnode.state.hold import Hold, HolderSession
 from meshnode.state.sessions import Session
 from meshnode.state.variables import WRITE_TIMEOUT_S, VariableChange, Variables, Watch
 
@@ -55,7 +56,7 @@ class BlockingVariables:
         self._run(self._variables.register(name, type, initial, **rules))
 
     def unregister(self, name: str, *, timeout_s: float = WRITE_TIMEOUT_S) -> None:
-        """Remove a variable and its history, if it exists."""
+        """Remove a variable and its history, if it exists; see `Variables.unregister`."""
         self._run(self._variables.unregister(name, timeout_s=timeout_s))
 
     def peek(self, name: str, *default: Any) -> Any:
@@ -81,12 +82,12 @@ class BlockingVariables:
         """Return a variable's recent changes, oldest first."""
         return self._run(self._variables.history(name))
 
-    def watch(self, name: str | None = None, *, after: int | None = None) -> BlockingWatch:
-        """Return a blocking iterator over future changes; see `Variables.watch`."""
+    def watch(self, name: str | None = None, *, after: int | None = None, current: bool = False) -> BlockingWatch:
+        """Return a blocking iterator over changes; see `Variables.watch`."""
 
         async def begin() -> Watch:
             await self._variables.state.freshness.wait()
-            return self._variables.watch(name, after=after)
+            return self._variables.watch(name, after=after, current=current)
 
         return BlockingWatch(self._run, self._run(begin()))
 
@@ -137,13 +138,40 @@ class BlockingSession:
 
     def __enter__(self) -> BlockingSession:
         self._run(self._session.start())
+        self._activate()
+        return self
+
+    def _activate(self) -> None:
         self._around.enter_context(self._session.activate())
         if "dspy" in sys.modules:
             self._around.enter_context(sys.modules["dspy"].context(**{SESSION_SETTING: self._session}))
-        return self
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         self._around.close()
         self._run(self._session.stop())
+
+
+class BlockingHolderSession(BlockingSession):
+    """The session that holds `name`. Its `token` is greater than that of every earlier holder."""
+
+    def __init__(self, run: Runner, session: HolderSession) -> None:
+        super().__init__(run, session)
+        self.name = session.name
+        self.token = session.token
+
+
+@contextmanager
+def holding(run: Runner, hold: Hold) -> Iterator[BlockingHolderSession]:
+    """Wait for a name, and hold it within the block."""
+    try:
+        session = BlockingHolderSession(run, run(hold.acquire()))
+    except BaseException:
+        with suppress(Closed):  # Ctrl-C may come just as the name is granted
+            run(call_now(hold.abandon))
+        raise
+    with ExitStack() as stack:
+        stack.push(session)
+        session._activate()
+        yield session

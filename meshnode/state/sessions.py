@@ -6,6 +6,7 @@
 
 A session is renewed in the background. It ends when its block exits, or after `ttl_s` seconds of log time without a
 renewal. Its variables are removed atomically with it, and the state machine rejects its later writes (fencing).
+It also ends when one of its variables is unregistered from outside, because another session can then take that name.
 
 The holder gives up first, by its own clock (Gray and Cheriton, "Leases", SOSP 1989):
 
@@ -30,6 +31,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack
 from types import TracebackType
 from typing import TYPE_CHECKING, Any
+from weakref import WeakValueDictionary
 
 import structlog
 from msgspec.structs import replace
@@ -38,14 +40,15 @@ from consensus.machines import formats
 from consensus.machines.composite import Result
 from consensus.machines.sessions import Renew, Start, Stop
 from consensus.machines.sessions import Sessions as SessionTable
-from consensus.machines.variables import Command, fenced
+from consensus.machines.variables import Command, Register, Unregister, Written, fenced
 from meshnode.core.cleanup import uninterrupted
 from meshnode.core.lease_clock import lease_clock as _clock
 from meshnode.core.serialization import pack
 from meshnode.core.task_context import current_session
 from meshnode.errors import Closed, InvalidInput, MeshError, NoLeader, OutcomeUnknown, SessionEnded
-from meshnode.mesh import State
+from meshnode.mesh import Member, State
 from meshnode.state.json_values import for_reader
+from meshnode.state.removals import RemovalListeners
 from meshnode.state.variables import OWN_WRITES_S, WRITE_TIMEOUT_S, Variables
 
 if TYPE_CHECKING:
@@ -73,10 +76,17 @@ class Session:
     From then on, every write through it raises SessionEnded.
     """
 
-    def __init__(
-        self, sessions: Sessions, state: State, variables: Variables, ttl_s: float, metadata: Mapping[str, str]
-    ) -> None:
-        self.variables = variables
+    def __init__(self, sessions: Sessions, ttl_s: float, metadata: Mapping[str, str]) -> None:
+        state = sessions.state
+        self.variables = Variables(
+            state,
+            sessions.declared,
+            sessions.writer,
+            session=self._live_id,
+            propose=self._propose,
+            mismatch=sessions.mismatch,
+            member=sessions.member,
+        )
         self._sessions = sessions
         self._state = state
         self._ttl_s = ttl_s
@@ -91,6 +101,7 @@ class Session:
         self._has_ended = False
         self._has_resigned = False  # it was stopped while alive
         self._was_seen = False  # in the local copy, which may lag at first
+        self._names: dict[str, float] = {}  # its variables, each with its first version; infinite until confirmed
         self._here = ExitStack()
         self._packed: tuple[int, bytes | None] = -1, None  # cache: (log index, packed values)
 
@@ -109,7 +120,7 @@ class Session:
         return not self._has_ended
 
     async def wait_ended(self) -> None:
-        """Wait until `alive` is false: the session was stopped or could not be renewed, or its node has stopped."""
+        """Wait until `alive` is false: the session was stopped, revoked or not renewed, or its node has stopped."""
         if self.alive:
             with contextlib.suppress(Closed):
                 async with self._lifetime.guard():
@@ -179,8 +190,7 @@ class Session:
         """End the session and remove its variables. Without a leader, the removal continues in the background."""
         if self._renewing is None:
             return
-        self._has_resigned |= self.alive
-        self._lifetime.close()
+        self._resign()
         await asyncio.wait([self._renewing], timeout=STOP_S)
 
     async def __aenter__(self) -> Session:
@@ -214,7 +224,48 @@ class Session:
             raise SessionEnded("the session has not started; use it in a `with` block")
         raise SessionEnded(f"session {self.key} has ended; stop the work that depended on it, and open a new session")
 
+    def _resign(self) -> None:
+        self._has_resigned |= self.alive
+        self._lifetime.close()
+
     async def _propose(self, command: Command, timeout_s: float) -> Result:
+        """Propose a write, and keep track of the variables that the session owns."""
+        if isinstance(command, Register) and command.declaration.session == self._live_id():
+            return await self._register(command, timeout_s)
+        if isinstance(command, Unregister):
+            self._forget(command.name)
+        return await self._propose_fenced(command, timeout_s)
+
+    async def _register(self, command: Register, timeout_s: float) -> Result:
+        name = command.declaration.name
+        if name not in self._names:
+            self._names[name] = math.inf
+            self._sessions.removals.add(name, self._on_removal)
+        result = await self._propose_fenced(command, timeout_s)
+        assert isinstance(result, Written)
+        if name in self._names:  # unless another task has unregistered it meanwhile
+            self._names[name] = result.version
+            self._end_if_lost(name)
+        return result
+
+    def _forget(self, name: str) -> None:
+        if self._names.pop(name, None) is not None:
+            self._sessions.removals.remove(name, self._on_removal)
+
+    def _on_removal(self) -> None:
+        if self.alive:
+            for name in self._names:
+                self._end_if_lost(name)
+        else:
+            self._lifetime.close()
+
+    def _end_if_lost(self, name: str) -> None:
+        """End the session if it has lost a variable. Below `formats.REVOCATION`, the state machine does not."""
+        machine = self._state.machine
+        if machine.version >= self._names[name] and machine.variables.owner(name) != self._id:
+            self._lifetime.close()
+
+    async def _propose_fenced(self, command: Command, timeout_s: float) -> Result:
         """Propose a write that applies only while the session exists."""
         command = fenced(command, self._live_id())
         try:
@@ -249,11 +300,14 @@ class Session:
                             await self._renew()
                     self._lifetime.close()
                     if not self._has_resigned:
-                        log.warning("a session has ended because it could not be renewed in time", session=self.key)
+                        cause = "could not be renewed in time" if self._left_s <= 0 else "was revoked"
+                        log.warning(f"a session has ended because it {cause}", session=self.key)
                     await self._release()
         finally:
             self._lifetime.close()
             self._sessions.opened.discard(self)
+            for name in list(self._names):
+                self._forget(name)
 
     async def _renew(self) -> None:
         """Renew the session while it is alive. Raises SessionEnded or Closed."""
@@ -287,7 +341,7 @@ class Session:
 
 
 class Sessions:
-    """The open sessions of this node. `owner` is the node id."""
+    """The open sessions of this node. `owner` is the node id; see `Variables` for the other arguments."""
 
     def __init__(
         self,
@@ -297,28 +351,24 @@ class Sessions:
         writer: str,
         *,
         mismatch: Callable[[], str | None] = lambda: None,
+        member: Callable[[str], Member | None] = lambda _: None,
     ) -> None:
-        self._mismatch = mismatch
+        self.state = state
+        self.declared = declared
         self.owner = owner
+        self.writer = writer
+        self.mismatch = mismatch
+        self.member = member
         self.opened: set[Session] = set()
-        self._state = state
-        self._declared = declared
-        self._writer = writer
+        self.removals = RemovalListeners(state)
+        self.turns: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()  # of the waiters for each name
+        self.lifetime = state.freshness.lifetime.child()  # of those waiters
 
     def make(self, ttl_s: float, metadata: Mapping[str, str] | None) -> Session:
         """Create a session without starting it."""
-        session: Session
-        variables = Variables(
-            self._state,
-            self._declared,
-            self._writer,
-            session=lambda: session._live_id(),
-            propose=lambda command, timeout_s: session._propose(command, timeout_s),
-            mismatch=self._mismatch,
-        )
-        session = Session(self, self._state, variables, ttl_s, metadata or {})
-        return session
+        return Session(self, ttl_s, metadata or {})
 
     async def close(self) -> None:
-        """End all open sessions."""
+        """End all open sessions, and all waits for a name."""
+        self.lifetime.close()
         await asyncio.gather(*(session.stop() for session in list(self.opened)))

@@ -37,13 +37,13 @@ from consensus.machines.values import Declaration
 from consensus.machines.variables import Command, Compare, Compared, Register, Set, Unregister, Written
 from meshnode.core.time_slice import TimeSlice
 from meshnode.errors import AppError, ConfigError, InvalidInput, MeshError, NameTaken, NoLeader
-from meshnode.mesh import Consistency, State
+from meshnode.mesh import Consistency, Member, State
 from meshnode.recovery import Reason
 from meshnode.state.json_values import CONTAINERS, for_reader, to_stored
 from meshnode.state.variable_declarations import connected, declare
+from meshnode.state.watch import CurrentWatch, public
 from meshnode.state.watch import VariableChange as VariableChange  # re-exported for compatibility
 from meshnode.state.watch import Watch as Watch
-from meshnode.state.watch import public
 
 if TYPE_CHECKING:
     from meshnode.core.state_freshness import Level
@@ -63,7 +63,8 @@ class Variables:
 
     `session()` returns the id of the session that owns newly registered variables, or None; it raises SessionEnded once
     that session has ended. `propose` submits the writes in place of `state.propose`. `mismatch()` explains why `state`
-    is not where the mesh stores its variables, if so; reads and writes then raise ConfigError.
+    is not where the mesh stores its variables, if so; reads and writes then raise ConfigError. `member(node_id)` looks
+    up the node of a session.
     """
 
     def __init__(
@@ -75,7 +76,9 @@ class Variables:
         session: Callable[[], str | None] = lambda: None,
         propose: Callable[[Command, float], Awaitable[Result]] | None = None,
         mismatch: Callable[[], str | None] = lambda: None,
+        member: Callable[[str], Member | None] = lambda _: None,
     ) -> None:
+        self._member = member
         self._state = state
         self.declared = declared
         self._writer = writer
@@ -137,7 +140,10 @@ class Variables:
         return {name: for_reader(value) for name, value in values.items()}
 
     def describe(self) -> list[dict[str, Any]]:
-        """Each variable's declaration, value and version, sorted by name. session: whether it ends with a session."""
+        """Each variable's declaration, value and version, sorted by name.
+
+        session: whether it ends with a session. holder: the name of that session's node, or None.
+        """
         known = sorted(self._state.machine.variables, key=lambda variable: variable.declaration.name)
         return [
             {
@@ -151,6 +157,7 @@ class Variables:
                 "choices": list(variable.declaration.choices),
                 "description": variable.declaration.description,
                 "session": variable.declaration.session is not None,
+                "holder": self._holder(variable.declaration.name),
             }
             for variable in known
         ]
@@ -208,22 +215,31 @@ class Variables:
         await self._register(declared, self._session(), timeout_s)
 
     async def unregister(self, name: str, *, timeout_s: float = WRITE_TIMEOUT_S) -> None:
-        """Remove a variable and its history, if it exists."""
+        """Remove a variable and its history, if it exists. If it belongs to another session, that session ends."""
         self._check_backend()
         await self._propose(Unregister(name, self._writer), timeout_s)
 
-    def watch(self, name: str | None = None, *, after: int | None = None) -> Watch:
+    def watch(self, name: str | None = None, *, after: int | None = None, current: bool = False) -> Watch:
         """Watch future changes of one variable, or of all. Each is delivered once, in order.
 
         `after` resumes from a version. Past changes, and those skipped when this node falls far behind, are available
         only as far as the variable's history reaches; `change.missed` reports any gap. This node's writes acknowledged
         before the call are not repeated.
+
+        With `current`, the watch begins with each variable's latest change, and catches up after a gap, removals
+        included. A dict that is built from it therefore ends equal to the state.
         """
+        if current and after is not None:
+            raise InvalidInput("a watch begins either with the current values or after a version; give only one")
         self._check_backend()
         self._state.follow()
-        now = max(self._state.machine.version, self._state.written_version)
-        since_ms = _wall_ms() if after is None and not self._state.freshness.is_synced else 0
-        watch = Watch(self._state, name, now if after is None else after, since_ms)
+        watch: Watch
+        if current:
+            watch = CurrentWatch(self._state, name)
+        else:
+            now = max(self._state.machine.version, self._state.written_version)
+            since_ms = _wall_ms() if after is None and not self._state.freshness.is_synced else 0
+            watch = Watch(self._state, name, now if after is None else after, since_ms)
         weak = ref(watch, lambda _: stop())
 
         def listen(changes: list[Any]) -> None:
@@ -314,10 +330,22 @@ class Variables:
                 and known
                 and known.declaration.session not in (None, declaration.session)
             ):
-                problem = f"{declaration.name}: another session holds it; register it again once that session has ended"
-                raise NameTaken(f"{problem} (rule: conflict)", reason=error.reason) from None
+                problem = f"{declaration.name}: a session of {self._holder(declaration.name)} holds it"
+                raise NameTaken(f"{problem}; wait for it with `hold` (rule: conflict)", reason=error.reason) from None
             raise
         return known is not None and known.declaration == declaration
+
+    def _holder(self, name: str) -> str | None:
+        """Return the name of the node whose session owns a variable, or its id if the name is no longer known."""
+        machine = self._state.machine
+        known = machine.variables.get(name)
+        session = machine.sessions.get(machine.variables.owner(name) or "")
+        if known is None or session is None:
+            return None
+        if known.history[0].what == "registered":
+            return known.history[0].writer
+        member = self._member(session.owner)
+        return session.owner if member is None else member.name
 
     async def _catch_up(self, timeout_s: float) -> float:
         """Call `catch_up`. Raises SessionEnded, which must come before any error that the session's end would cause."""

@@ -6,11 +6,14 @@ A watch can miss changes in three cases:
                             snapshot, which has only each variable's recent history
     the consumer is slow    more than MAX_WAITING_BYTES of changes were unread, so the oldest were dropped
     the cursor is old       the histories do not reach back to it
+
+A `CurrentWatch` makes up for a gap with the differences between what it has delivered and the state.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections import deque
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
@@ -19,10 +22,12 @@ import msgspec
 
 from consensus.machines.variables import Change, size_of
 from meshnode.core.runtime.streams import Stream
+from meshnode.errors import MeshError
 from meshnode.mesh import State
 from meshnode.state.json_values import for_reader
 
 MAX_WAITING_BYTES = 64 << 20
+SYNC_RETRY_S = 0.5
 CHANGE_BYTES = 512  # estimated size of a change without its strings
 
 
@@ -177,18 +182,117 @@ class Watch(Stream[VariableChange]):
         # A newly registered variable may have existed before, with its history deleted.
         return bool(retained) and (retained[0].before > self._seen or (retained[0].before == 0 and self._seen > 0))
 
-    def _enqueue(self, change: Change) -> None:
-        waiting = self._waiting
-        waiting.append((change, self._missed))
+    def _append(self, change: Change) -> None:
+        self._waiting.append((change, self._missed))
         self._missed = None
         self._waiting_bytes += _size(change)
+        self._wakeup.set()
+
+    def _enqueue(self, change: Change) -> None:
+        self._append(change)
+        waiting = self._waiting
         while self._waiting_bytes > MAX_WAITING_BYTES and len(waiting) > 1:
             (oldest, gap_before), (following, gap_after) = waiting.popleft(), waiting[0]
             self._waiting_bytes -= _size(oldest)
             first = oldest.version if gap_before is None else gap_before.first
             last = oldest.version if gap_after is None else max(oldest.version, gap_after.last)
             waiting[0] = following, Missed(first, last)
-        self._wakeup.set()
+
+
+class CurrentWatch(Watch):
+    """A watch that begins with the current values, and catches up with the state after a gap."""
+
+    def __init__(self, state: State, name: str | None) -> None:
+        super().__init__(state, name, 0)
+        self._latest: dict[str, Change] = {}  # the consumer's view, once it has read the queue
+        self._has_overflowed = False  # changes are skipped until the queue has been read
+        self._starting: asyncio.Task[None] | None = None
+        if state.freshness.is_synced and state.machine.index >= state.written_index:
+            self._enqueue_differences(is_gap=False)
+        else:
+            self._starting = asyncio.get_running_loop().create_task(self._start(state.written_index))
+
+    def listen(self, changes: list[Any]) -> None:
+        """Queue applied changes. An empty list signals a snapshot restore."""
+        if self._starting is not None or self._has_overflowed:
+            return
+        if not changes:
+            self._has_overflowed = self._waiting_bytes > MAX_WAITING_BYTES
+            if not self._has_overflowed:
+                self._enqueue_differences(is_gap=True)
+        for change in changes:
+            if type(change) is Change and self._name in (None, change.name):
+                if self._waiting_bytes > MAX_WAITING_BYTES:
+                    self._has_overflowed = True
+                    return
+                self._enqueue(change)
+
+    def take(self) -> list[VariableChange]:
+        """Remove and return all queued changes, oldest first."""
+        self._end_overflow()
+        return super().take()
+
+    def close(self) -> None:
+        """Stop watching. Queued changes can still be read, and then the iteration ends."""
+        if self._starting is not None:
+            self._starting.cancel()
+        self._end_overflow()
+        super().close()
+
+    async def __anext__(self) -> VariableChange:
+        """Wait for the next change."""
+        if not self._waiting:
+            self._end_overflow()
+        return await super().__anext__()
+
+    async def wait_started(self) -> None:
+        """Wait until the current values are queued. Raises Closed if the node stops first."""
+        if self._starting is not None:
+            await asyncio.wait([self._starting])
+        self._state.freshness.lifetime.check()
+
+    async def _start(self, written_index: int) -> None:
+        """Queue the values once the local copy is known, and has this node's earlier writes."""
+        state = self._state
+        await state.freshness.wait()
+        while not state.freshness.is_known:
+            await asyncio.sleep(SYNC_RETRY_S)
+            await state.freshness.wait()
+        with contextlib.suppress(MeshError):  # in an outage, they follow as changes
+            await state.reach(written_index)
+        self._starting = None
+        self._enqueue_differences(is_gap=False)
+
+    def _end_overflow(self) -> None:
+        if self._has_overflowed:
+            self._has_overflowed = False
+            self._enqueue_differences(is_gap=True)
+
+    def _enqueue_differences(self, *, is_gap: bool) -> None:
+        machine = self._state.machine
+        variables = list(machine.variables) if self._name is None else [machine.variables.get(self._name)]
+        current = {one.declaration.name: one.history[-1] for one in variables if one is not None}
+        differences = [change for name, change in current.items() if change != self._latest.get(name)]
+        differences.sort(key=lambda change: change.version)
+        differences += [
+            Change(name, "removed", last.value, machine.version, last.version)
+            for name, last in self._latest.items()
+            if name not in current
+        ]
+        is_unchanged = self._name in current and not differences
+        if is_gap and machine.version > self._seen and not is_unchanged:
+            self._missed = Missed(self._seen + 1 if self._missed is None else self._missed.first, machine.version)
+        for change in differences:
+            self._enqueue(change)
+        self._seen = machine.version
+
+    def _enqueue(self, change: Change) -> None:
+        if change.what == "removed":
+            self._latest.pop(change.name, None)
+        else:
+            self._latest[change.name] = change
+        self._seen = change.version
+        self._append(change)
 
 
 def _size(change: Change) -> int:

@@ -49,3 +49,39 @@ def test_a_watch_prints_each_change_once_across_restarts(cluster, tmp_path):
         for follower in followers:
             follower.kill()
             follower.wait()
+
+
+@pytest.mark.slow
+def test_a_current_watch_catches_up_across_restarts(cluster, tmp_path):
+    durable = ("--data-dir", str(tmp_path / "data"))
+    node = cluster.start("a", app=None, arguments=durable)
+    for name in ("same", "n"):
+        cluster.meshnode("vars", "register", name, "int", "0")
+    cluster.meshnode("vars", "set", "n", "1")
+    output = tmp_path / "out"
+    expected = []
+
+    def wait_for(*changes):
+        expected.extend(changes)
+        wait_until(lambda: output.read_text().count("\n") >= len(expected), str(changes))
+        printed = map(json.loads, output.read_text().splitlines())
+        assert [(one["name"], one["what"], one["value"]) for one in printed] == expected
+
+    with output.open("wb") as out, (tmp_path / "err").open("wb") as err:
+        watch = COMMANDS.start(
+            "vars", "watch", "--current", "--json", out=out, err=err, env=cluster.environment, cwd=ROOT
+        )
+    try:
+        wait_for(("same", "registered", 0), ("n", "set", 1))
+        node.kill()
+        node = cluster.start("a", app=None, arguments=durable)
+        cluster.meshnode("vars", "set", "n", "2")
+        wait_for(("n", "set", 2))
+        node.kill()
+        cluster.start("a", app=None)  # without its data
+        wait_for(("n", "removed", 2), ("same", "removed", 0))
+        cluster.meshnode("vars", "register", "n", "int", "3")
+        wait_for(("n", "registered", 3))
+    finally:
+        watch.kill()
+        watch.wait()

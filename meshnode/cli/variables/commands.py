@@ -28,7 +28,7 @@ from meshnode.cli.connection.flags import mesh_options
 from meshnode.cli.connection.http_client import post
 from meshnode.cli.connection.mesh_connection import MeshConnection
 from meshnode.cli.connection.reconnection import across_restarts
-from meshnode.cli.variables.watch import ResumingWatch
+from meshnode.cli.variables.watch import ResumingCurrentWatch, ResumingWatch
 from meshnode.core.text.parse_values import parse_typed_list
 from meshnode.errors import ConfigError, InvalidInput, Unreachable
 
@@ -77,6 +77,7 @@ def list_(node: MeshConnection, as_json: bool) -> None:
     if not known:
         print_status("there are no variables yet; register one: meshnode vars register NAME TYPE INITIAL")
         return
+    holder_column = ["holder"] if any(each.get("holder") for each in known) else []  # older nodes omit the field
     rows = [
         (
             each["name"],
@@ -84,11 +85,12 @@ def list_(node: MeshConnection, as_json: bool) -> None:
             brief(_shown(each["value"])),
             brief(_rule(each)),
             each["version"],
+            *([each["holder"] or ""] if holder_column else []),
             brief(each["description"]),
         )
         for each in known
     ]
-    print_table(["name", "type", "value", "rule", "#version", "description"], rows)
+    print_table(["name", "type", "value", "rule", "#version", *holder_column, "description"], rows)
 
 
 @variables.command()
@@ -147,23 +149,34 @@ def cas(name: str, expected: str, value: str, metadata: tuple[str, ...], node: M
 
 
 @variables.command()
-@click.argument("name")
+@click.argument("name", required=False)
+@click.option("--current", is_flag=True, help="Begin with the current value, and catch up after a gap.")
 @click.option("--after", metavar="VERSION", type=click.IntRange(0), help="Begin with the changes after this version.")
 @target_options
 @json_option
-def watch(name: str, after: int | None, node: MeshConnection, as_json: bool) -> None:
+def watch(name: str | None, current: bool, after: int | None, node: MeshConnection, as_json: bool) -> None:
     """Print every change of a variable, in order.
 
     Press Ctrl-C to stop. With --json, each line is one JSON value. After a gap, the next change lists the missing
     versions. The watch outlasts a restart of its node. After a minute without it, exit 1 and name the version to
-    resume after.
+    resume after. With --current, omit NAME to watch all variables.
     """
-    changes = ResumingWatch(node, name, after)
-    print_waiting(f"changes of {name}")
+    changes: ResumingWatch | ResumingCurrentWatch
+    if current and after is not None:
+        raise click.UsageError("give either --current or --after")
+    if current:
+        changes = ResumingCurrentWatch(name)
+    elif name is None:
+        raise click.UsageError("give a NAME, or --current to watch all variables")
+    else:
+        changes = ResumingWatch(node, name, after)
+    print_waiting(f"changes of {name or 'all variables'}")
     try:
         for change in across_restarts(node, changes.read):
             print_json(change, on_one_line=True) if as_json else print_line(_line(change))
     except Unreachable as error:
+        if not isinstance(changes, ResumingWatch):
+            raise
         raise Unreachable(f"{str(error).rstrip('?')}; resume on any node with --after {changes.after}") from None
 
 
@@ -231,6 +244,7 @@ def unregister(name: str, node: MeshConnection, as_json: bool) -> None:
     """Remove a variable and its history.
 
     If an app declares it, the next node that starts with that app registers it again, with its initial value.
+    If a session holds it, that session ends.
     """
     # The API ignores an unknown name, but on the command line it is probably a typo.
     if not http_client.get(node, f"/variables/{_quoted(name)}?consistency=linearizable")["version"]:

@@ -1,10 +1,11 @@
-"""The position of `vars watch` in a variable's history, from which it resumes after a lost connection."""
+"""The position of `vars watch`, from which it resumes after a lost connection."""
 
 from __future__ import annotations
 
 import time
 from collections.abc import Iterator
 from contextlib import suppress
+from itertools import islice
 from typing import Any
 from urllib.parse import quote
 
@@ -55,3 +56,46 @@ class ResumingWatch:
 
     def _change_at_cursor(self, history: list[dict[str, Any]]) -> dict[str, Any] | None:
         return next((change for change in reversed(history) if change["version"] <= self.after), None)
+
+
+class ResumingCurrentWatch:
+    """The current value of one variable or of all, and then every change. Each new connection catches up."""
+
+    def __init__(self, name: str | None) -> None:
+        self._path = "/current-variables" if name is None else f"/current-variables?name={quote(name, safe='')}"
+        self._latest: dict[str, dict[str, Any]] = {}  # the last change of each variable that exists
+        self._version: int | None = None  # up to which everything has been yielded
+
+    def read(self, node: NodeTarget) -> Iterator[dict[str, Any] | None]:
+        """Yield the changes that no earlier call has yielded, and None to show that the node has responded."""
+        lines = get_lines(node, self._path)
+        header = next(lines, None)
+        if header is None:
+            return
+        yield None
+        version = header["version"]
+        missed = [self._version + 1, version] if self._version is not None and self._version < version else None
+        for change in self._differences(header, lines):
+            yield self._record({**change, "missed": missed})
+            missed = None
+        self._version = version
+        for change in lines:
+            self._version = change["version"]
+            yield self._record(change)
+
+    def _differences(self, header: dict[str, Any], lines: Iterator[dict[str, Any]]) -> Iterator[dict[str, Any]]:
+        """Read the current values. Yield those that are new, and then a removal for each missing variable."""
+        for change in islice(lines, len(header["names"])):
+            if change != self._latest.get(change["name"]):
+                yield change
+        removal = {"what": "removed", "version": header["version"], "metadata": {}, "writer": "", "wall_ms": 0}
+        for name in sorted(self._latest.keys() - header["names"]):
+            last = self._latest[name]
+            yield {**last, **removal, "before": last["version"]}
+
+    def _record(self, change: dict[str, Any]) -> dict[str, Any]:
+        if change["what"] == "removed":
+            self._latest.pop(change["name"], None)
+        else:
+            self._latest[change["name"]] = {**change, "missed": None}
+        return change

@@ -47,7 +47,7 @@ from meshnode.programs.import_guard import refuse_while_loading
 from meshnode.runs import StoredRun
 from meshnode.server.loopback_gateway import loopback_gateway
 from meshnode.server.mesh_runs import MeshRuns
-from meshnode.state.blocking_api import BlockingSession, BlockingVariables
+from meshnode.state.blocking_api import BlockingHolderSession, BlockingSession, BlockingVariables, holding
 from meshnode.state.replication.messages import LocateLeader
 from meshnode.storage.remote import RemoteRuns
 from meshnode.storage.runs import LAST, Run
@@ -209,6 +209,15 @@ class BlockingMesh:
         if budget_usd is not None:
             raise InvalidInput('a budget needs a named run; write session(run="NAME", budget_usd=…)')
         return BlockingSession(self._run, self._node.session(ttl_s=ttl_s, metadata=metadata))
+
+    def hold(
+        self, name: str, *, ttl_s: float = 30.0, timeout_s: float | None = None
+    ) -> AbstractContextManager[BlockingHolderSession]:
+        """Wait to become the only holder of a name: `with mesh.hold("scheduler") as session`; see `Node.hold`.
+
+        Blocking code cannot be canceled, so the block must read `session.alive`.
+        """
+        return holding(self._run, self._node.hold(name, ttl_s=ttl_s, timeout_s=timeout_s))
 
     def slots(self) -> int:
         """Return how many programs the mesh can run concurrently: a good thread count for `dspy.Evaluate`.

@@ -120,8 +120,12 @@ class CoreAssembly(msgspec.Struct, frozen=True, kw_only=True):
             events=events,
             replication=replication,
             home=backend,
-            variables=Variables(backend.state, declared, self.name, mismatch=backend.mismatch),
-            sessions=Sessions(backend.state, declared, node_id, self.name, mismatch=backend.mismatch),
+            variables=Variables(
+                backend.state, declared, self.name, mismatch=backend.mismatch, member=self.directory.get
+            ),
+            sessions=Sessions(
+                backend.state, declared, node_id, self.name, mismatch=backend.mismatch, member=self.directory.get
+            ),
             supervisor=Supervisor(lambda name, error: self.fail(MeshError(f"{name}: {error}"))),
         )
 

@@ -42,6 +42,7 @@ from meshnode.node.core.former_mesh import FormerMesh
 from meshnode.node.core.listeners import Profile
 from meshnode.node.core.member_directory import MemberDirectory
 from meshnode.node.core.user_handlers import UserHandler
+from meshnode.state.hold import Hold
 from meshnode.state.replication.messages import LocateLeader
 from meshnode.state.variables import serving_declarations
 
@@ -399,6 +400,16 @@ class CoreNode:
         Entering it raises InvalidInput, NoLeader or OutcomeUnknown.
         """
         return self._running().sessions.make(ttl_s, metadata)
+
+    def hold(self, name: str, *, ttl_s: float = 30.0, timeout_s: float | None = None) -> Hold:
+        """Wait to become the only holder of a name: `async with node.hold("scheduler") as session`.
+
+        ttl_s: how many seconds the name stays taken if this node dies. timeout_s: the longest wait; 0 tries once.
+
+        Entering it raises MeshTimeout, InvalidInput or Closed. If the session is lost, the block is canceled, and
+        raises SessionEnded.
+        """
+        return Hold(self._running().sessions, name, ttl_s, timeout_s)
 
     def call(
         self,

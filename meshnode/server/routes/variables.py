@@ -24,7 +24,8 @@ from meshnode.mesh import Consistency
 from meshnode.server.node_protocol import ServedNode
 from meshnode.server.responses import error_response, json_response, to_json
 from meshnode.server.routes import node_of
-from meshnode.state.variables import catch_up
+from meshnode.state.variables import Watch, catch_up
+from meshnode.state.watch import CurrentWatch
 
 MAX_BODY_BYTES = 1024 * 1024  # fits two maximum-length strings, fully escaped
 BEAT_S = 5.0
@@ -83,10 +84,32 @@ async def watch_variable(request: Request) -> Response:
     if request.method == "HEAD":  # do not start an endless stream
         return Response(media_type="application/x-ndjson")
     watch = node.variables.watch(name, after=None if after is None else int(after))
+    return _stream(watch, [])
 
+
+async def watch_current(request: Request) -> Response:
+    """Stream the current value of `?name=`, or of all variables, and then every change, as `watch_variable` does.
+
+    The first line has the `names` that exist at `version`, so that a client that reconnects can infer removals.
+    """
+    variables = node_of(request).variables
+    if request.method == "HEAD":
+        return Response(media_type="application/x-ndjson")
+    await variables.state.barrier("linearizable")  # the client may have seen newer values on another node
+    watch = variables.watch(request.query_params.get("name"), current=True)
+    assert isinstance(watch, CurrentWatch)
+    await watch.wait_started()
+    changes = watch.take()
+    header = {"names": sorted({change.name for change in changes}), "version": variables.state.machine.version}
+    return _stream(watch, [header, *changes])
+
+
+def _stream(watch: Watch, first_lines: list[Any]) -> Response:
     async def lines() -> AsyncIterator[bytes]:
         next_change = asyncio.ensure_future(anext(watch, None))
         try:
+            for line in first_lines:
+                yield to_json(line) + b"\n"
             while True:
                 done, _ = await asyncio.wait([next_change], timeout=BEAT_S)
                 if not done:
@@ -171,6 +194,7 @@ def _choices(body: VariableWriteBody) -> Any:
 
 ROUTES = [
     Route("/variables", list_variables),
+    Route("/current-variables", watch_current),
     Route("/variables/{name:path}/history", get_history),
     Route("/variables/{name:path}/watch", watch_variable),
     Route("/variables/{name:path}", get_variable, methods=["GET"]),

@@ -170,3 +170,48 @@ async def test_an_evaluation_cannot_start_in_a_lost_session(nodes: Nodes) -> Non
         await session.wait_ended()
         with pytest.raises(meshnode.SessionEnded):
             await node.evaluate("echo", [{"question": "a", "answer": "a"}], metric="exact_match")
+
+
+async def test_the_holder_is_named_even_after_its_registration_has_left_the_history(nodes: Nodes) -> None:
+    founder = await nodes.start("n1")
+    async with founder.hold("scheduler"), founder.session() as rival:
+        for _ in range(20):
+            await founder.variables.set("scheduler", "someone else")
+            assert founder.variables.describe()[0]["holder"] == "n1"
+        with pytest.raises(meshnode.NameTaken, match="of n1 holds"):
+            await rival.variables.register("scheduler", str, "")
+
+
+async def test_a_stopping_node_ends_its_holder_and_its_waiter(nodes: Nodes) -> None:
+    founder = await nodes.start("n1")
+    tokens = []
+
+    async def lead() -> None:
+        async with founder.hold("scheduler") as session:
+            tokens.append(session.token)
+            await asyncio.Future()
+
+    candidates = asyncio.gather(lead(), lead(), return_exceptions=True)
+    await until(lambda: tokens, "a holder")
+    await founder.stop()
+    assert list(map(type, await candidates)) == [meshnode.SessionEnded, meshnode.Closed]
+
+
+async def test_blocking_code_holds_a_name_and_watches_its_holder(nodes: Nodes) -> None:
+    founder = await nodes.start("n1")
+
+    def work() -> None:
+        with meshnode.connect(founder.ready["gossip"]) as mesh:
+            with mesh.hold("scheduler") as first, mesh.variables.watch(current=True) as watch:
+                assert next(watch).version == first.token
+                with pytest.raises(meshnode.MeshTimeout), mesh.hold("scheduler", timeout_s=0.05):
+                    pass
+                mesh.variables.unregister("scheduler")
+                assert first.wait_ended(60)
+                assert next(watch).what == "removed"
+            with mesh.hold("scheduler") as second:
+                assert second.alive
+                assert second.token > first.token
+            assert not second.alive
+
+    await asyncio.to_thread(work)

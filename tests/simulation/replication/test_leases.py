@@ -12,8 +12,18 @@ import pytest
 from consensus.errors import Backlogged
 from consensus.machines import formats
 from consensus.machines.sessions import Renew, SessionChange, Start, Stop
-from meshnode.errors import Closed, InvalidInput, NameTaken, NoLeader, OutcomeUnknown, Overloaded, SessionEnded
+from meshnode.errors import (
+    Closed,
+    InvalidInput,
+    MeshTimeout,
+    NameTaken,
+    NoLeader,
+    OutcomeUnknown,
+    Overloaded,
+    SessionEnded,
+)
 from meshnode.state import sessions
+from meshnode.state.hold import Hold
 from meshnode.state.replication import replica
 from meshnode.state.variable_declarations import declare
 from tests.simulation.replication.loop import VirtualLoop, run
@@ -22,9 +32,13 @@ from tests.simulation.replication.world import World, simulated
 from tests.support.waiting import until
 
 
-def new_session(node, ttl_s):
+def sessions_of(node):
     declared = {"declared": declare("declared", int, 0)}
-    return sessions.Sessions(node.state, declared, node.name, node.name).make(ttl_s, None)
+    return sessions.Sessions(node.state, declared, node.name, node.name)
+
+
+def new_session(node, ttl_s):
+    return sessions_of(node).make(ttl_s, None)
 
 
 async def holding(node, ttl_s):
@@ -141,7 +155,9 @@ WRITES = {
 @pytest.mark.parametrize("write", WRITES)
 @scenario
 async def test_the_replicas_refuse_a_write_that_arrives_after_the_end(world, leader, follower, write):
-    session, propose = await holding(follower, 30), follower.state.propose
+    session = new_session(follower, 30)  # without a variable, whose removal would end it before the write is sent
+    await session.start()
+    propose = follower.state.propose
 
     async def arrive_late(command, timeout_s):
         await leader.state.propose(Stop(session._id))
@@ -219,47 +235,105 @@ async def test_a_stalled_leader_dates_a_renewal_with_the_current_time(world, lea
         assert (await renewal).expires_ms >= expires_ms + 200
 
 
-class Election(World):
-    """Every node also campaigns. A session must have ended for its holder when any node applies its end."""
+OUTSIDE_OPERATIONS = {
+    "unregister": lambda variables: variables.unregister("holder"),
+    "set": lambda variables: variables.set("holder", "outsider"),
+    "cas": lambda variables: variables.cas("holder", variables.peek("holder"), "outsider"),
+    "register": lambda variables: variables.register("holder", str, variables.peek("holder")),
+    "redefine": lambda variables: variables.register("holder", int, 0),
+}
+EXPECTED_ERRORS = (InvalidInput, NoLeader, OutcomeUnknown, Closed, MeshTimeout)
 
-    def __init__(self, seed, loop):
+
+class Election(World):
+    """Every node also campaigns, with `hold` or by hand. Outsiders, if any, issue every operation on the held name."""
+
+    def __init__(self, seed, loop, *, has_outsiders):
         super().__init__(seed, loop)
-        self.sessions, self.overlaps, self.terms, self.campaigning = {}, [], 0, {}
+        self.has_outsiders = has_outsiders
+        self.holders = {}  # sessions by id
+        self.overlaps = []  # sessions that were alive when a node applied their end
+        self.writes = []  # (version, the writer's token) of each accepted write
+        self.tasks = {}
+        self.current_watches = {}
 
     async def act(self, node, name):
-        if node not in self.campaigning:
+        if node not in self.tasks:
             node.state.listen(self.check_ends)
-            self.campaigning[node] = self.loop.create_task(self.campaign(node))
+            actions = [self.campaign, self.interfere] if self.has_outsiders else [self.campaign]
+            self.tasks[node] = [self.loop.create_task(self.repeat(action, node)) for action in actions]
+            self.current_watches[node] = node.variables.watch(current=True)
         await super().act(node, name)
 
     async def judge(self):
         """Replicas are equal only at rest, and a session keeps writing until it ends."""
-        await asyncio.gather(*(task for node, task in self.campaigning.items() if node in self.nodes.living))
+        await asyncio.gather(*(task for node in self.nodes.living for task in self.tasks.get(node, ())))
         await self.until(lambda: not any(len(node.state.machine.sessions) for node in self.nodes.living), "no session")
         await super().judge()
+        for node, watch in self.current_watches.items():
+            if node in self.nodes.living:
+                last = {change.name: change for change in watch.take()}
+                assert {one.name: one.value for one in last.values() if one.what != "removed"} == node.variables.all()
 
     def check_ends(self, changes):
         ended = (one.id for one in changes if isinstance(one, SessionChange) and one.what != "started")
-        self.overlaps += [one for one in ended if self.sessions[one].alive]
+        self.overlaps += [one for one in ended if one in self.holders and self.holders[one].alive]
 
-    async def campaign(self, node):
+    async def repeat(self, action, node):
         while node in self.nodes.living and not self.is_over:
-            session = new_session(node, self.rng.choice((0.3, 1, 3)))
-            self.sessions[session._id] = session
-            with contextlib.suppress(NameTaken, SessionEnded, NoLeader, OutcomeUnknown, Closed, TimeoutError):
-                async with session:
-                    await session.variables.register("holder", str, session.key)
-                    self.terms += 1
-                    await asyncio.wait_for(session.wait_ended(), 5)
+            with contextlib.suppress(*EXPECTED_ERRORS):
+                await action(node)
             await asyncio.sleep(1)
 
+    async def campaign(self, node):
+        ttl_s = self.rng.choice((0.3, 1, 3))
+        if self.rng.random() < 0.7:
+            async with Hold(sessions_of(node), "holder", ttl_s, self.rng.choice((0, 2, None))) as session:
+                self.holders[session._id] = session
+                await self.lead(session, session.token)
+            return
+        session = new_session(node, ttl_s)
+        self.holders[session._id] = session
+        async with session:
+            await session.variables.register("holder", str, session.key)
+            await self.lead(session, await session.variables.set("holder", node.name))
 
-@pytest.mark.parametrize("seed", sorted({39, *range(FIRST_SEED, FIRST_SEED + SEEDS)}))  # 39 ends during a term
-@pytest.mark.sweep
-def test_no_session_is_alive_when_the_mesh_ends_it(seed):
+    async def lead(self, session, token):
+        """Write without reading `alive`, so that only the fence stops a former holder."""
+        for _ in range(10):
+            self.writes.append((await session.variables.set("declared", token), token))
+            await asyncio.sleep(self.rng.uniform(0, 0.6))
+
+    async def interfere(self, node):
+        await asyncio.sleep(self.rng.uniform(0, 4))
+        operation = self.rng.choice(list(OUTSIDE_OPERATIONS.values()))
+        if self.rng.random() < 0.5:
+            async with new_session(node, 3) as session:
+                await operation(session.variables)
+            return
+        await operation(node.variables)
+        if operation in (OUTSIDE_OPERATIONS["register"], OUTSIDE_OPERATIONS["redefine"]):  # the name was free
+            await node.variables.unregister("holder")
+
+
+def run_election(seed, *, has_outsiders):
     loop = VirtualLoop()
-    world = Election(seed, loop)
+    world = Election(seed, loop, has_outsiders=has_outsiders)
     with simulated(world, seed):
         run(loop, world.run(chaos=True))
-    assert world.terms > 3
-    assert world.overlaps == []
+    tokens = [token for _, token in sorted(world.writes)]
+    assert len(set(tokens)) > 3
+    assert tokens == sorted(tokens), "a former holder wrote after its successor"
+    return world
+
+
+@pytest.mark.parametrize("seed", sorted({39, *range(FIRST_SEED, FIRST_SEED + SEEDS)}))
+@pytest.mark.sweep
+def test_no_session_is_alive_when_the_mesh_ends_it(seed):
+    assert run_election(seed, has_outsiders=False).overlaps == []
+
+
+@pytest.mark.parametrize("seed", range(FIRST_SEED, FIRST_SEED + SEEDS))
+@pytest.mark.sweep
+def test_a_name_has_one_holder_whatever_outsiders_do(seed):
+    run_election(seed, has_outsiders=True)

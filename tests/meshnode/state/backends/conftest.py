@@ -12,6 +12,7 @@ import pytest_asyncio
 from meshnode.mesh import State
 from meshnode.node.core.standalone_variables import open_backend
 from meshnode.state.backends.log_backed_state import LogState
+from meshnode.state.hold import Hold
 from meshnode.state.sessions import Session, Sessions
 from meshnode.state.variables import Variables
 from tests.meshnode.nodes import Nodes
@@ -24,11 +25,17 @@ class User:
     variables: Variables
     session: Callable[..., Session]
     state: State
+    hold: Callable[[str], Hold]
 
 
 def user_of(state: LogState, name: str) -> User:
     sessions = Sessions(state, {}, name, name)
-    return User(Variables(state, {}, name), lambda ttl_s=30.0: sessions.make(ttl_s, None), state)
+    return User(
+        Variables(state, {}, name),
+        lambda ttl_s=30.0: sessions.make(ttl_s, None),
+        state,
+        lambda held: Hold(sessions, held, 30.0, None),
+    )
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module", params=["mesh", "memory", "redis"])
@@ -39,8 +46,8 @@ async def users(request: pytest.FixtureRequest) -> AsyncIterator[tuple[User, Use
         try:
             here, there = await nodes.start("here"), await nodes.start("there", role="client")
             yield (
-                User(here.variables, here.session, here.mesh.state),
-                User(there.variables, there.session, there.mesh.state),
+                User(here.variables, here.session, here.mesh.state, here.hold),
+                User(there.variables, there.session, there.mesh.state, there.hold),
             )
         finally:
             await nodes.close()

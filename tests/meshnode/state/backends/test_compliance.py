@@ -139,6 +139,20 @@ async def test_a_session_holds_its_name_and_writes_only_until_it_ends(users: tup
     assert await there.variables.get("cursor", consistency="linearizable") == 1
 
 
+async def test_unregistering_a_held_name_hands_it_to_a_waiter(users: tuple[User, User]) -> None:
+    here, there = users
+    first = await here.hold("scheduler").acquire()
+    waiter = asyncio.create_task(there.hold("scheduler").acquire())
+    await there.variables.unregister("scheduler")
+    async with asyncio.timeout(TIMEOUT_S):
+        await first.wait_ended()
+        second = await waiter
+    assert second.token > first.token
+    with pytest.raises(meshnode.SessionEnded):
+        await first.variables.set("scheduler", "the former holder")
+    await second.stop()
+
+
 async def test_a_session_that_nobody_renews_expires(users: tuple[User, User]) -> None:
     here, there = users
     watch = there.variables.watch("short.lived")

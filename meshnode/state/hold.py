@@ -1,0 +1,171 @@
+"""`async with node.hold(name) as session`: waits until a session of this node is the name's only holder.
+
+The name is a variable of the holder's session. A waiter opens its session in advance, sleeps until its local copy
+loses the variable, and then registers it. One registration wins, and its version is the holder's fencing token.
+The waiters of one node take turns, so a handover costs at most one write for each node.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from types import TracebackType
+
+from consensus.machines.composite import Result
+from consensus.machines.values import Declaration
+from consensus.machines.variables import Command, Register, Unregister, Written
+from meshnode.core.cleanup import uninterrupted
+from meshnode.errors import (
+    AppError,
+    Closed,
+    InvalidInput,
+    MeshTimeout,
+    NoLeader,
+    OutcomeUnknown,
+    Overloaded,
+    SessionEnded,
+)
+from meshnode.recovery import Reason
+from meshnode.state.sessions import RETRY_S, Session, Sessions
+from meshnode.state.variable_declarations import declare
+from meshnode.state.variables import WRITE_TIMEOUT_S
+
+
+class HolderSession(Session):
+    """The session that holds `name`. Its `token` is greater than that of every earlier holder."""
+
+    def __init__(self, sessions: Sessions, name: str, ttl_s: float) -> None:
+        super().__init__(sessions, ttl_s, {})
+        self.name = name
+        self.token = 0
+
+    async def _acquire(self, *, may_wait: bool) -> None:
+        """Start the session and register the name. Raises a write's errors, or TimeoutError if it may not wait."""
+        await self.start()
+        removed = asyncio.Event()
+        self._sessions.removals.add(self.name, removed.set)
+        try:
+            async with self._lifetime.guard():
+                while not self.token:
+                    known = self._state.machine.variables.get(self.name)
+                    if known is None:
+                        await self._try_register()
+                    elif known.declaration.session is None:
+                        raise InvalidInput(
+                            f"{self.name} is a variable of no session; unregister it, or hold another name"
+                        )
+                    elif may_wait:
+                        removed.clear()
+                        await removed.wait()
+                    else:
+                        raise TimeoutError
+        except Closed:
+            self._live_id()  # raises SessionEnded, unless the node has stopped
+            raise
+        finally:
+            self._sessions.removals.remove(self.name, removed.set)
+        self._live_id()
+
+    async def _try_register(self) -> None:
+        """Register the name and set the token, or else bring the local copy up to date."""
+        writer = self._sessions.writer
+        command = Register(Declaration(self.name, "str", writer, session=self._id), writer)
+        try:
+            result = await self._propose(command, WRITE_TIMEOUT_S)
+        except InvalidInput as error:
+            if error.reason != Reason.CONFLICT:
+                raise
+            await self._state.barrier("linearizable")
+        else:
+            assert isinstance(result, Written)
+            self.token = result.version
+
+    async def _propose(self, command: Command, timeout_s: float) -> Result:
+        if isinstance(command, Unregister) and command.name == self.name and self.alive:
+            raise InvalidInput(f"{self.name} is held by this session; leave the `hold` block to release it")
+        return await super()._propose(command, timeout_s)
+
+
+class Hold:
+    """A single-use asynchronous context manager; see `CoreNode.hold`."""
+
+    def __init__(self, sessions: Sessions, name: str, ttl_s: float, timeout_s: float | None) -> None:
+        try:
+            declare(name, str, "")
+        except AppError as error:
+            raise InvalidInput(str(error)) from None
+        if timeout_s is not None and not timeout_s >= 0:
+            raise InvalidInput(f"timeout_s must be at least 0, or None to wait indefinitely, not {timeout_s}")
+        self._sessions = sessions
+        self._name = name
+        self._ttl_s = ttl_s
+        self._timeout_s = timeout_s
+        self._session = HolderSession(sessions, name, ttl_s)  # replaced if it ends during the wait
+        self._is_used = False
+        self._block = contextlib.AsyncExitStack()
+
+    async def acquire(self) -> HolderSession:
+        """Wait for the name, and return the session that holds it. Raises MeshTimeout, InvalidInput or Closed."""
+        if self._is_used:
+            raise InvalidInput("a hold can be entered only once; call `hold` again")
+        self._is_used = True
+        self._session.variables._check_backend()
+        may_wait = self._timeout_s != 0
+        try:
+            async with (
+                self._sessions.lifetime.guard(),
+                asyncio.timeout(self._timeout_s if may_wait else WRITE_TIMEOUT_S),
+            ):
+                await self._acquire_in_turn(may_wait=may_wait)
+        except TimeoutError:
+            raise self._timeout_error() from None
+        return self._session
+
+    def abandon(self) -> None:
+        """End the session without waiting. That also undoes a registration whose outcome is unknown."""
+        self._session._resign()
+
+    async def __aenter__(self) -> HolderSession:
+        session = await self.acquire()
+        self._block.enter_context(session.activate())
+        await self._block.enter_async_context(session._lifetime.guard())
+        return session
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        is_lost = error is None and not self._session.alive  # the block ended before its cancellation, or ignored it
+        try:
+            await self._block.__aexit__(kind, error, traceback)
+        except Closed:  # the guard has canceled the block, and nothing else has
+            is_lost = True
+        if self._session.alive:
+            await uninterrupted(self._session.stop())
+        if is_lost:
+            raise SessionEnded(f"{self._name} is no longer held, because its session has ended; hold it again")
+
+    async def _acquire_in_turn(self, *, may_wait: bool) -> None:
+        turn = self._sessions.turns.setdefault(self._name, asyncio.Lock())
+        if turn.locked() and not may_wait:
+            raise TimeoutError
+        await turn.acquire()
+        try:
+            while True:
+                with contextlib.suppress(SessionEnded, NoLeader, OutcomeUnknown, Overloaded):
+                    await self._session._acquire(may_wait=may_wait)
+                    break
+                self.abandon()
+                await asyncio.sleep(RETRY_S)
+                self._session = HolderSession(self._sessions, self._name, self._ttl_s)
+        except BaseException:
+            self.abandon()
+            turn.release()
+            raise
+        # Only after the release, so that the waiters of other nodes get a head start.
+        assert self._session._renewing is not None
+        self._session._renewing.add_done_callback(lambda _: turn.release())
+
+    def _timeout_error(self) -> MeshTimeout:
+        holder = self._session.variables._holder(self._name)
+        reason = self._sessions.state.freshness.outage or (f"{holder} holds it" if holder else "it was not granted yet")
+        return MeshTimeout(f"cannot hold {self._name} within {self._timeout_s:g} s: {reason}; retry, or wait longer")
