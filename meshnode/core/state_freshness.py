@@ -2,7 +2,8 @@
 
 unknown    empty or incomplete, as after a start: it must not be read as if nothing had been set;
            or part of another history than the leader's
-stale      complete as of some earlier time: recovered from the log, copied from a peer, or cut off since
+stale      complete as of some earlier time: recovered from the log, copied from a peer, cut off since,
+           or inherited by a forked child
 current    confirmed by the leader (or Redis) since this process started, and still connected
 """
 
@@ -10,8 +11,10 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import os
 from collections.abc import Callable
 from typing import Literal, TypeAlias
+from weakref import WeakSet
 
 import structlog
 
@@ -24,6 +27,12 @@ Level: TypeAlias = Literal["unknown", "stale", "current"]
 
 GRACE_S = 4.0  # after a start, readers wait this long for the first sync; it covers an election
 CATCH_UP_S = 10.0  # and this much longer while a sync is in progress
+FORKED = (
+    "this process was forked, so its copy of the variables never changes; "
+    "connect after the fork, in each worker, with connect(app=app)"
+)
+
+_copies: WeakSet[Freshness] = WeakSet()
 
 
 class Freshness:
@@ -33,6 +42,8 @@ class Freshness:
     """
 
     def __init__(self, follow: Callable[[], None], outage: Callable[[], str | None]) -> None:
+        self.is_following = False  # replication has started
+        self.is_inherited = False  # from the parent process
         self.is_known = False  # stale or current
         self.is_synced = False  # it has been current at least once
         self.unsent_writes = 0  # they have failed because it could not catch up first
@@ -43,9 +54,11 @@ class Freshness:
         self._synced = asyncio.Event()
         self._grace_left_s: Callable[[], float] = lambda: GRACE_S
         self._has_warned = False
+        _copies.add(self)
 
     def start_grace_period(self) -> None:
         """Record that replication has started."""
+        self.is_following = True
         clock = asyncio.get_running_loop().time
         deadline = clock() + GRACE_S
         self._grace_left_s = lambda: deadline - clock()
@@ -59,6 +72,13 @@ class Freshness:
         self.divergence = reason
         self.is_known = self.is_synced = False
         self._synced.clear()
+        self._grace_left_s = lambda: 0.0
+
+    def mark_inherited(self) -> None:
+        """Record that this process is a forked child, in which nothing updates the copy."""
+        self.is_inherited = True
+        self.is_synced = False
+        self._has_warned = False
         self._grace_left_s = lambda: 0.0
 
     def mark_synced(self) -> None:
@@ -84,6 +104,8 @@ class Freshness:
         """A one-line reason why the copy is not current, or None if it is current."""
         if (level := self.level) == "current":
             return None
+        if self.is_inherited:
+            return FORKED
         if self.divergence is not None:
             return f"this node does not serve shared state: {self.divergence}"
         reason = "it has stopped" if self.lifetime.is_closed else self._outage()
@@ -91,7 +113,7 @@ class Freshness:
 
     async def wait(self) -> None:
         """Wait a limited time for the first sync. In an outage that outlasts the grace period, return immediately."""
-        if self.is_synced:
+        if self.is_synced or self.is_inherited:
             return
         self._follow()
         await self._wait_synced(self._grace_left_s())
@@ -118,7 +140,7 @@ class Freshness:
 
     def error(self) -> NoLeader:
         """Build the error for an operation that needs fresher state."""
-        advice = "; retry, or see `meshnode status`" if self.divergence is None else ""
+        advice = "; retry, or see `meshnode status`" if self.divergence is None and not self.is_inherited else ""
         return NoLeader(f"{self.problem}{advice}", retry_after_s=1.0)
 
     async def _wait_synced(self, timeout_s: float) -> None:
@@ -126,3 +148,11 @@ class Freshness:
             with contextlib.suppress(TimeoutError, Closed):
                 async with self.lifetime.guard(), asyncio.timeout(timeout_s):
                     await self._synced.wait()
+
+
+def _after_fork() -> None:
+    for copy in _copies:
+        copy.mark_inherited()
+
+
+os.register_at_fork(after_in_child=_after_fork)
