@@ -29,6 +29,16 @@ async def call_now(function: Callable[[], T]) -> T:
     return function()
 
 
+def _run_loop(new_loop: Callable[[], asyncio.AbstractEventLoop], created: Future[asyncio.AbstractEventLoop]) -> None:
+    try:
+        loop = new_loop()  # here, because gevent's selector works only on the thread that created it
+    except Exception as error:
+        created.set_exception(error)
+    else:
+        created.set_result(loop)
+        loop.run_forever()
+
+
 class LoopThread:
     """Runs coroutines for any thread. A call that `close` overtakes raises Closed; none hangs.
 
@@ -50,9 +60,10 @@ class LoopThread:
         self._is_cancelling = False
         self._submitted: dict[Future[Any], tuple[Coroutine[Any, Any, Any], ...]] = {}
         self._running: set[asyncio.Task[Any]] = set()
-        self._loop = new_loop()
-        self.thread = threading.Thread(target=self._loop.run_forever, name=name, daemon=True)
+        created: Future[asyncio.AbstractEventLoop] = Future()
+        self.thread = threading.Thread(target=_run_loop, args=(new_loop, created), name=name, daemon=True)
         self.thread.start()
+        self._loop = created.result()
 
     @property
     def is_inherited(self) -> bool:

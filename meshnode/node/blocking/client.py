@@ -19,6 +19,7 @@ from meshnode.core.host.join_settings import settings_for_saved_mesh, why_no_see
 from meshnode.core.host.node_registry import LocalNode, running
 from meshnode.core.run_warnings import RunWarnings, active_warnings
 from meshnode.core.runtime.event_loop import new_loop
+from meshnode.core.runtime.green_threads import require_real_threads
 from meshnode.core.runtime.loop_thread import LoopThread, call_now
 from meshnode.core.runtime.streams import BlockingStream
 from meshnode.detached.blocking_api import BlockingDetachedRuns
@@ -81,6 +82,7 @@ class BlockingMesh:
     """
 
     def __init__(self, config: Config, app: App | None = None) -> None:
+        require_real_threads()
         self._warned_of_model = False
         self._warned_of_version: set[str] = set()
         self._link: Link | None = None
@@ -473,7 +475,7 @@ def connect(*seeds: str, app: App | str | None = None, **settings: Any) -> Block
     Without seeds, it joins the mesh saved by `meshnode up` or `meshnode join`. If there is none, or with `seeds=()` or
     a `key_file`, `data_dir` or `role` of its own, this process is a mesh by itself.
 
-    Raises JoinError if no seed responds within `join_timeout_s`.
+    Raises JoinError if no seed responds within `join_timeout_s`, and ConfigError if gevent has patched threads.
     """
     refuse_while_loading("connect to a mesh")
     if app is not None:
