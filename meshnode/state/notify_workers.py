@@ -7,13 +7,12 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from consensus.machines.variables import Change
-from meshnode.errors import ConfigError, NoLeader, Unreachable
+from meshnode.errors import ConfigError, Unreachable
 from meshnode.mesh import State
+from meshnode.state.caller_writes import CallerWrites
 from meshnode.state.variable_declarations import UNKNOWN_STATE
 
 PUSH_AFTER_S = 0.01
-#: How long a run waits for its caller's writes, which may never arrive during a partition.
-REACH_S = 2.0
 
 
 class VariablePusher:
@@ -30,7 +29,7 @@ class VariablePusher:
         self._push = push
         self._loop = asyncio.get_running_loop()
         self._due: asyncio.TimerHandle | None = None
-        self._given_up = 0  # highest log index for which a wait timed out
+        self._caller_writes = CallerWrites(state)
         self._has_values = False
         self._is_catching_up = not state.freshness.is_synced
         self._stop_listening = state.listen(self._note)
@@ -56,12 +55,8 @@ class VariablePusher:
             self._is_catching_up = not freshness.is_synced
 
     async def reach(self, index: int) -> None:
-        """Wait until the values as of `index` are pushed, for at most REACH_S."""
-        if self._given_up < index > self._state.machine.index:
-            try:
-                await self._state.reach(index, REACH_S)
-            except NoLeader:
-                self._given_up = index
+        """Wait a limited time until the values as of `index` are pushed."""
+        await self._caller_writes.wait(index)
         if self._due is not None:
             self._push_now()
 

@@ -16,9 +16,10 @@ from meshnode.core.serialization import pack, unpack
 from meshnode.core.task_context import encode_tool_depth, tool_depth
 from meshnode.errors import InvalidInput, MeshError, RemoteError, Unreachable
 from meshnode.mesh import ChannelName, E, Event, Member, MemberChange, R, Request, Responder, State
-from meshnode.node.core.admission import TASK
+from meshnode.node.core.admission import TASK, TOOL
 from meshnode.node.core.dispatch import Dispatch
 from meshnode.node.core.member_directory import MemberDirectory
+from meshnode.state.caller_writes import AFTER, CallerWrites
 
 LIVE_TIMEOUT_S = 1.0  # a live value that takes longer to arrive is dropped
 
@@ -32,6 +33,7 @@ class NodeMesh:
         self._dispatch = dispatch
         self._state: State | None = None
         self._variables: State | None = None
+        self._announced: dict[str, int] = {}  # by peer: the last write that a completed call has made it wait for
         self._slots: LiveSlots | None = None
         self.charge: Callable[[Request[Any], Member | None], Request[Any]] | None = None  # see `Payer.charge`
         self.live = LiveValues(node_id, self._cast_live)
@@ -45,6 +47,7 @@ class NodeMesh:
         """Apply a membership change."""
         self._directory.apply(change)
         member = change.member
+        self._announced.pop(member.node_id, None)  # it may have restarted
         is_able = member.live_values and member.state == "alive"
         self.live.set_hub_rank(member.node_id, 2 * (member.role != "node") + member.outbound_only if is_able else None)
         if member.state in ("dead", "left"):
@@ -64,7 +67,8 @@ class NodeMesh:
         return self._slots.watch()
 
     def track_writes_in(self, state: State) -> None:
-        """Make tasks requested by this node see its earlier writes to `state`."""
+        """Make programs, tools and handlers see their callers' earlier writes to `state`."""
+        self._dispatch.user_handlers.caller_writes = CallerWrites(state)
         self._variables = state
 
     @property
@@ -91,7 +95,7 @@ class NodeMesh:
 
     async def request(self, peer: str, message: Request[R], *, timeout_s: float = 30.0) -> R:
         """Send a request to a peer, by id or name, and await the reply."""
-        if message.command == TASK and self._variables is not None and self._variables.written_index:
+        if message.command in (TASK, TOOL) and self._variables is not None and self._variables.written_index:
             task: Any = message
             message = replace(task, after=self._variables.written_index)
         node_id = self._directory.resolve(peer)
@@ -115,15 +119,23 @@ class NodeMesh:
         try:
             node_id = peer if directory.has(peer) else directory.resolve(peer)
             body = pack(args)
+            written = 0 if self._variables is None else self._variables.written_index
+            is_news = written != self._announced.get(node_id, 0)
+            if is_news and self._shares_variables(node_id):
+                context = {**(context or {}), AFTER: str(written)}
             if channel == "inference":
-                return unpack(await self._dispatch.request_raw("inference", node_id, method, body, timeout_s, context))
-            if channel != "coordination":
+                reply = await self._dispatch.request_raw("inference", node_id, method, body, timeout_s, context)
+            elif channel == "coordination":
+                send = partial(self._dispatch.request_raw, "coordination", node_id, method, body, context=context)
+                reply = await self._dispatch.user_handlers.coordination.call(node_id, body, timeout_s, send)
+            else:
                 raise InvalidInput(
                     f"channel: a call uses 'inference' or 'coordination', not {channel!r}; "
                     "publish on the lossy channels with `telemetry` or `live`"
                 )
-            send = partial(self._dispatch.request_raw, "coordination", node_id, method, body, context=context)
-            return unpack(await self._dispatch.user_handlers.coordination.call(node_id, body, timeout_s, send))
+            if is_news:
+                self._announced[node_id] = written
+            return unpack(reply)
         except MeshError as error:
             await asyncio.sleep(0)  # a caller that retries a rejected call immediately must not block the loop
             if isinstance(error, RemoteError):
@@ -131,6 +143,10 @@ class NodeMesh:
             if node_id is not None and isinstance(error, Unreachable):
                 directory.raise_if_gone(node_id)
             raise
+
+    def _shares_variables(self, node_id: str) -> bool:
+        member = self._directory.get(node_id)
+        return member is not None and bool(member.home) == bool(self.me.home)
 
     async def stream(self, peer: str, message: Request[R], *, timeout_s: float = 30.0) -> AsyncIterator[R]:
         """Send a request and iterate over the streamed reply."""

@@ -12,6 +12,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 from types import CoroutineType
 from typing import TYPE_CHECKING, Any, cast
+from weakref import WeakValueDictionary
 
 import msgspec
 import structlog
@@ -23,6 +24,7 @@ from meshnode.core.task_context import call_at_depth, decode_tool_depth
 from meshnode.core.time_slice import TimeSlice
 from meshnode.core.tracebacks import one_line, user_traceback
 from meshnode.errors import MeshError
+from meshnode.state.caller_writes import AFTER, CallerWrites
 
 if TYPE_CHECKING:
     from meshnode.node.core.coordination_calls import CoordinationCalls
@@ -60,11 +62,13 @@ class UserHandlers:
 
     node: meshnode.CoreNode
     coordination: CoordinationCalls  # set once the channels are open
+    caller_writes: CallerWrites  # set before the first call is admitted
 
     def __init__(self, fault: Callable[[BaseException], FaultError]) -> None:
         self._fault = fault
         self._time_slice, self._reserve = TimeSlice(), TimeSlice()
         self._waiting: Counter[str] = Counter()  # calls by peer
+        self._in_order: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()  # by peer
         self._logged: Counter[tuple[Any, ...]] = Counter()
         self._period_ends_at = 0.0
 
@@ -79,9 +83,12 @@ class UserHandlers:
         def respond(incoming: Incoming, *, is_at_depth: bool = False) -> Reply:
             if incoming.context is not None and not is_at_depth and (depth := decode_tool_depth(incoming.context)):
                 return cast("Reply", call_at_depth(depth, partial(respond, incoming, is_at_depth=True)))
+            after = 0 if incoming.context is None else _take_index(incoming)
             context = Context(incoming.peer, incoming.deadline, incoming.context, incoming.channel, self.node)
             if incoming.channel == "coordination":
-                return self._coordinate(handler, incoming, context)
+                return self._coordinate(handler, incoming, context, after)
+            if after and self.caller_writes.are_missing(after):
+                return self._run(handler, incoming, context, after=after)
             if is_async or self._time_slice.is_spent():
                 return self._run(handler, incoming, context)
             try:
@@ -94,18 +101,28 @@ class UserHandlers:
 
         return respond
 
-    async def _coordinate(self, handler: UserHandler, incoming: Incoming, context: Context) -> bytes:
+    async def _coordinate(self, handler: UserHandler, incoming: Incoming, context: Context, after: int) -> bytes:
         try:
+            if after or incoming.peer in self._in_order:
+                async with self._in_order.setdefault(incoming.peer, asyncio.Lock()):
+                    await self._wait_for_writes(after, incoming)
             with structlog.contextvars.bound_contextvars(channel=incoming.channel):
                 return await self.coordination.serve(incoming.peer, partial(self._run, handler, incoming, context))
         except MeshError as error:
             raise self._fault(error) from None
 
     async def _run(
-        self, handler: UserHandler, incoming: Incoming, context: Context, returned: Awaitable[Any] | None = None
+        self,
+        handler: UserHandler,
+        incoming: Incoming,
+        context: Context,
+        returned: Awaitable[Any] | None = None,
+        after: int = 0,
     ) -> bytes:
-        """Run a handler in its turn. returned: its result, if it has been called already."""
+        """Run a handler in its turn, and after that log index. returned: its result, if it has been called already."""
         try:
+            if after:
+                await self._wait_for_writes(after, incoming)
             if self._time_slice.is_spent() and incoming.channel != "coordination":
                 await self._wait_for_turn(incoming.peer)
             result = handler(unpack(incoming.body), context) if returned is None else returned
@@ -120,6 +137,10 @@ class UserHandlers:
             if isinstance(error, asyncio.CancelledError) and (task := asyncio.current_task()) and task.cancelling():
                 raise
             raise self._failed(incoming, error) from error
+
+    async def _wait_for_writes(self, index: int, incoming: Incoming) -> None:
+        left_s = incoming.deadline - asyncio.get_running_loop().time()
+        await self.caller_writes.wait(index, left_s / 2)
 
     async def _wait_for_turn(self, peer: str) -> None:
         """Peers without a backlog share a second time slice, so that they do not wait behind another's flood."""
@@ -152,3 +173,11 @@ class UserHandlers:
                 exception=user_traceback(error),
             )
         return self._fault(error)
+
+
+def _take_index(incoming: Incoming) -> int:
+    """Remove the log index of the caller's last write from the trace headers, and return it, or 0."""
+    headers = dict(incoming.context or {})
+    index = headers.pop(AFTER, "")
+    incoming.context = headers or None
+    return int(index) if index.isdecimal() else 0

@@ -400,8 +400,8 @@ class TaskService:
             self._pushing_beside = VariablePusher(self._variables, self._read_variables, pool.set_variables)
         return pool
 
-    async def call_tool(self, name: str, args: Mapping[str, Any], *, timeout_s: float = 30.0) -> Any:
-        """Call a local tool in a worker. See `WorkerPool.call_tool` for errors."""
+    async def call_tool(self, name: str, args: Mapping[str, Any], *, timeout_s: float = 30.0, after: int = 0) -> Any:
+        """Call a local tool in a worker, which sees the writes up to `after`. See `WorkerPool.call_tool` for errors."""
         live = self._app.tools if self._app is not None else {}
         tools = self._pool.tools() if self._pool is not None and not self._runs_own else frozenset(live)
         if self._app is None or name not in tools:
@@ -410,6 +410,8 @@ class TaskService:
         if self._runs_own:
             live[name].check(args)  # reject invalid arguments without using a worker
         pool = self._pool or await self._started()
+        if self._pushing is not None:
+            await self._pushing.prepare(after, is_required=False)
         with within(self._spans, f"tool {name}"):
             return await pool.call_tool(name, args, timeout_s=timeout_s)
 

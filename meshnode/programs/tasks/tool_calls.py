@@ -47,6 +47,7 @@ class CallTool(Request[ToolReply], array_like=True, frozen=True):
     timeout_s: float = 30.0
     depth: int = 1
     owner: Owner = NO_OWNER
+    after: int = 0  # the log index of the caller's last write
 
 
 async def call_tool(mesh: Mesh, peer: str, name: str, args: Mapping[str, Any], *, timeout_s: float) -> Any:
@@ -120,5 +121,5 @@ class ToolRouter:
             )
         tool_depth.set(message.depth - 1)
         call_owner.set(message.owner)
-        value = await self._call_own(message.name, args, timeout_s=message.timeout_s)
+        value = await self._call_own(message.name, args, timeout_s=message.timeout_s, after=message.after)
         return ToolReply(pack(value, name=f"{message.name}'s value"))

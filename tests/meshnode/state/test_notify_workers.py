@@ -1,4 +1,4 @@
-"""A program sees its caller's earlier writes."""
+"""A program or a tool sees its caller's earlier writes."""
 
 from __future__ import annotations
 
@@ -15,6 +15,15 @@ def make_app() -> App:
     app = App()
     style = app.variable("style", "choice", "plain", choices=["plain", "rich"])
     app.program("styled")(lambda: lambda inputs, session=None: {"answer": style.get()})
+
+    @app.tool
+    def read_style() -> str:
+        return style.get()
+
+    @app.tool
+    async def read_style_async() -> str:
+        return style.get()
+
     return app
 
 
@@ -43,7 +52,15 @@ async def test_a_client_that_runs_its_own_app_reads_what_the_mesh_has(nodes: Nod
     assert await score(client, "plain") == 100.0
 
 
-async def test_missing_write_is_awaited_only_once() -> None:
+async def test_a_tool_reads_what_was_written_just_before_it(nodes: Nodes) -> None:
+    node = await nodes.start("a", app=make_app(), workers=1)
+    for tool in ("read_style", "read_style_async"):
+        for style in ("rich", "plain"):
+            await node.variables.set("style", style)
+            assert await node.call_tool("a", tool, {}) == style
+
+
+async def test_missing_write_is_awaited_only_once_while_the_copy_stands_still() -> None:
     class Cut(InstantState):
         asked = 0
 
@@ -52,8 +69,12 @@ async def test_missing_write_is_awaited_only_once() -> None:
             raise NoLeader("the mesh is in two")
 
     state = Cut()
+    state.freshness.start_grace_period()
     pushing = VariablePusher(state, dict, lambda _: None)
     for index in (7, 7, 5, 9):
         await pushing.reach(index)
+    assert state.asked == 1
+    state.machine.index += 1
+    await pushing.reach(9)
     assert state.asked == 2
     pushing.stop()

@@ -67,7 +67,11 @@ async def mesh() -> AsyncIterator[tuple[WorkerPool, Wire]]:
     toolless = type(app)()
     toolless.program("uses_tools")(app.programs["uses_tools"])
     async with ThreadPool(app) as owner:
-        ToolRouter(End("owner", wire), owner.call_tool)  # type: ignore[arg-type]  # the part of a mesh it needs
+
+        def call_own(name, args, *, timeout_s, after):
+            return owner.call_tool(name, args, timeout_s=timeout_s)
+
+        ToolRouter(End("owner", wire), call_own)  # type: ignore[arg-type]  # the part of a mesh it needs
 
         async def route(name: str, args: dict[str, Any], task: Task) -> Any:
             return await router.route(name, args, task)
