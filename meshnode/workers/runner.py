@@ -28,7 +28,7 @@ from meshnode.programs.tasks.ownership import begin_call
 from meshnode.programs.tasks.result import BatchScore, TaskError, TaskReply
 from meshnode.programs.tasks.timeouts import UNDECLARED, build_s, build_timeout_error, run_s, run_timeout_error
 from meshnode.recovery import Reason
-from meshnode.state.variable_declarations import guarded, variables_here
+from meshnode.state.variable_declarations import connected, guarded, variables_here
 from meshnode.workers.output_capture import log_context
 from meshnode.workers.process_stats import name_thread
 from meshnode.workers.program_builder import Program, Programs
@@ -424,13 +424,17 @@ class Runner:
 
     # Tools: those of this app, and calls of programs to their session's owner.
 
+    def _share_variables(self) -> None:
+        if not connected:  # a tool in a node's own process reads that node's copy
+            variables_here.set(guarded(self._variables))
+
     def _tool_sync(self, running: _Running, call: Callable[[], Any]) -> None:
         running.outcome = Context().run(self._call_tool, running, call)
 
     def _call_tool(self, running: _Running, call: Callable[[], Any]) -> FromWorker:
         started = time.perf_counter()
         _propagate_depth(running)
-        variables_here.set(guarded(self._variables))
+        self._share_variables()
         try:
             result = TaskReply(pack(call()), None, None, time.perf_counter() - started, self._name)
         except BaseException as raised:
@@ -440,7 +444,7 @@ class Runner:
     async def _tool_async(self, running: _Running, call: Callable[[], Any]) -> None:
         _current_job.set(running)
         _propagate_depth(running)
-        variables_here.set(guarded(self._variables))
+        self._share_variables()
         started = time.perf_counter()
         try:
             result = TaskReply(pack(await call()), None, None, time.perf_counter() - started, self._name)

@@ -6,6 +6,7 @@ import pytest
 
 from meshnode import App, Node
 from meshnode.errors import NoLeader
+from meshnode.programs.app import load_app
 from meshnode.state.notify_workers import VariablePusher
 from tests.meshnode.instant_state import InstantState
 from tests.meshnode.nodes import Nodes
@@ -25,6 +26,9 @@ def make_app() -> App:
         return style.get()
 
     return app
+
+
+APP = make_app()
 
 
 async def score(node: Node, answer: str) -> float:
@@ -53,7 +57,7 @@ async def test_a_client_that_runs_its_own_app_reads_what_the_mesh_has(nodes: Nod
 
 
 async def test_a_tool_reads_what_was_written_just_before_it(nodes: Nodes) -> None:
-    node = await nodes.start("a", app=make_app(), workers=1)
+    node = await nodes.start("a", app=load_app(f"{__name__}:APP"), workers=1)  # by location, for a worker process
     for tool in ("read_style", "read_style_async"):
         for style in ("rich", "plain"):
             await node.variables.set("style", style)
