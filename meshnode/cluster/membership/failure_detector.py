@@ -12,6 +12,8 @@ of a suspicion send it to the suspect in a ping (buddy system), which speeds up 
 that a peer reports dead is probed with that claim. Dead members are periodically pinged with theirs; a live one refutes
 it, which heals partitions. A leaving node pings a few members with its Left claim and uses their acks as confirmation.
 
+A failed probe also starts a search for other members that have failed with this one (`sweep`).
+
 A member whose last ack came late is slow rather than dead, so its next probe allows for that round trip.
 
 A node that restarted and reached nobody may run on a copied data directory. It withholds its record, which would
@@ -28,7 +30,7 @@ import msgspec
 from meshnode.cluster.membership.broadcast_queue import ITEM_BYTES
 from meshnode.cluster.membership.effects import DuplicateIdentity, Effect, Send, SendReliable
 from meshnode.cluster.membership.local_health import LocalHealth
-from meshnode.cluster.membership.member_table import MemberEntry
+from meshnode.cluster.membership.member_table import MemberEntry, transience
 from meshnode.cluster.membership.member_view import MemberView
 from meshnode.cluster.membership.messages import (
     DATAGRAM_BYTES,
@@ -45,6 +47,7 @@ from meshnode.cluster.membership.messages import (
 )
 from meshnode.cluster.membership.settings import Settings
 from meshnode.cluster.membership.suspicion import reprobes_before_suspicion
+from meshnode.cluster.membership.sweep import Sweep
 from meshnode.cluster.membership.timers import Timer, Timers
 from meshnode.core.backoff import backoff_delay
 
@@ -63,6 +66,7 @@ class _Probe(msgspec.Struct):
     alone: bool
     doubts: int  # consecutive failed probes before this one
     claims: tuple[bytes, ...]  # against the target, when the probe began
+    for_sweep: bool
     helpers: int = 0
     nacks: int = 0
 
@@ -105,6 +109,7 @@ class Prober:
         self.is_unverified = False
         self._leave_pings: dict[int, str] = {}
         self.leave_acks: set[str] = set()  # members that acknowledged this node's leave
+        self._sweep = Sweep(view, settings, timers, health, rng, ping=self._ping_for_sweep, probe=self._probe_for_sweep)
         view.suspected = self._on_suspected
         view.doubted = self.probe
         view.twin = lambda record: self.identify(
@@ -129,20 +134,38 @@ class Prober:
                 break
         return due
 
-    def probe(self, target: MemberEntry, *, alone: bool = False, doubts: int = 0) -> None:
+    def probe(self, target: MemberEntry, *, alone: bool = False, doubts: int = 0, for_sweep: bool = False) -> None:
         """Probe a member unless a probe is already in flight. `alone` disables indirect probes."""
         node_id = target.record.node_id
         if node_id in self._probed:
             return
         sequence = self._ping(target)
         self._probed[node_id] = sequence
-        settings, stretch = self._settings, max(self._health.multiplier, self._stretches.get(node_id, 1))
+        settings = self._settings
+        stretch = max(1 if for_sweep else self._health.multiplier, self._stretches.get(node_id, 1))
         timers = (
             self._timers.after(settings.probe_interval_ticks * stretch, self._on_timeout, sequence),
             self._timers.after(settings.probe_timeout_ticks * stretch, self._probe_other_paths, sequence),
         )
         claims = self._view.claims_against(target)
-        self._probes[sequence] = _Probe(target, target.incarnation, self._timers.now, timers, alone, doubts, claims)
+        self._probes[sequence] = _Probe(
+            target, target.incarnation, self._timers.now, timers, alone, doubts, claims, for_sweep
+        )
+
+    def _probe_for_sweep(self, target: MemberEntry) -> None:
+        sequence = self._probed.get(target.record.node_id)
+        if sequence is not None and not self._probes[sequence].for_sweep:
+            self._end(sequence, self._probes[sequence])  # it may wait long, for helpers that are dead
+        self.probe(target, for_sweep=True)
+
+    def _ping_for_sweep(self, target: MemberEntry) -> int:
+        """Ping a member without queued gossip, whose retransmissions would be wasted on the dead."""
+        self._sequence += 1
+        me = self._view.me
+        claims = list(self._view.claims_against(target))
+        ping = Ping(self._sequence, target.record.node_id, me.record.node_id, me.load, claims)
+        self._out.append(Send(target.record.address, ping, target.record.node_id))
+        return self._sequence
 
     def probe_on_hint(self, target: MemberEntry) -> None:
         """Probe a member after an external failure hint, unless many open probes suggest a local fault."""
@@ -150,20 +173,26 @@ class Prober:
             self.probe(target)
 
     def retry_dead(self) -> None:
-        """Ping one dead member whose backoff has expired, in case it or the network has recovered."""
+        """Ping dead members whose backoff has expired, in case they or the network have recovered.
+
+        It pings one member of each kind, so that the many clients and workers that never return do not delay a server.
+        """
         now = self._timers.now
         dead = [known for known in self._view.table if known.state == "dead"]
         if len(self._retries) > len(dead):
             ids = {known.record.node_id for known in dead}
             self._retries = {node_id: retry for node_id, retry in self._retries.items() if node_id in ids}
-        due = [known for known in dead if self._retries.get(known.record.node_id, (0, 0))[0] <= now]
-        if not due:
-            return
-        target = self._rng.choice(due)
-        _, backoff = self._retries.get(target.record.node_id, (0, 0))
-        backoff = backoff_delay(backoff, self._settings.retry_max_ticks, minimum=self._settings.retry_interval_ticks)
-        self._retries[target.record.node_id] = (now + backoff, backoff)
-        self._verify(target, _IDENTITY_ROUNDS if self.is_unverified else 0)
+        due: dict[int, list[MemberEntry]] = {}
+        for known in dead:
+            if self._retries.get(known.record.node_id, (0, 0))[0] <= now:
+                due.setdefault(transience(known.record), []).append(known)
+        settings = self._settings
+        for candidates in due.values():
+            target = self._rng.choice(candidates)
+            _, backoff = self._retries.get(target.record.node_id, (0, 0))
+            backoff = backoff_delay(backoff, settings.retry_max_ticks, minimum=settings.retry_interval_ticks)
+            self._retries[target.record.node_id] = (now + backoff, backoff)
+            self._verify(target, _IDENTITY_ROUNDS if self.is_unverified else 0)
 
     def _verify(self, target: MemberEntry, rounds: int) -> None:
         """Retry a dead member once it has acknowledged `rounds` pings that carry no record.
@@ -220,7 +249,11 @@ class Prober:
         """Ping a member on behalf of another node."""
         target = self._view.table.get(request.target)
         # Use only known addresses, so that a request cannot direct traffic to a third party.
-        if len(self._relays) >= _RELAYS_MAX or target is None or target.position < 0:
+        if target is None or target.position < 0:
+            # Without a response, the requester would conclude that its own network has failed.
+            self._out.append(Send(source, Nack(request.sequence, self._view.me.record.node_id)))
+            return
+        if len(self._relays) >= _RELAYS_MAX:
             return
         sequence = self._ping(target)
         self._relays[sequence] = _Relay(request.target, source, request.sequence)
@@ -229,6 +262,7 @@ class Prober:
 
     def on_ack(self, ack: Ack) -> None:
         """Handle the ack of a probe, indirect probe, dead-member retry, leave or identity check."""
+        self._sweep.on_ack(ack)
         probe = self._probes.get(ack.sequence)
         if probe is not None and probe.target.record.node_id == ack.source:
             self._end(ack.sequence, probe)
@@ -240,6 +274,7 @@ class Prober:
             return
         began = self._timed_out.pop(ack.sequence, None)
         if began is not None:
+            self._sweep.on_late_ack()
             self._record_rtt(ack.source, self._timers.now - began)
             again = self._probed.get(ack.source, 0)
             if again in self._probes and self._probes[again].doubts:
@@ -318,7 +353,7 @@ class Prober:
         probe = self._probes[sequence]
         target, me = probe.target.record, self._view.me
         if not probe.alone:
-            helpers = self._view.table.sample(self._rng, self._settings.indirect_probes, without=target.node_id)
+            helpers = self._sweep.helpers(probe.target)
             probe.helpers = len(helpers)
             request = PingRequest(sequence, target.node_id, target.address, me.record.node_id)
             self._out.extend(Send(helper.record.address, request, helper.record.node_id) for helper in helpers)
@@ -335,11 +370,19 @@ class Prober:
         self._timed_out[sequence] = probe.began
         if len(self._timed_out) > _LATE_MAX:
             del self._timed_out[next(iter(self._timed_out))]
+        max_reprobes = reprobes_before_suspicion(self._settings, self._view.table.live + 1)
+        if probe.for_sweep:
+            if probe.nacks:
+                self._health.record_success()  # earlier nacks were missing because the helpers were dead
+                reprobe_ticks = max_reprobes * self._settings.probe_interval_ticks
+                self._view.accuse_with_witness(probe.target, probe.incarnation, reprobe_ticks)
+            return
+        if self._settings.buddies and not probe.doubts:
+            self._sweep.on_failed_probe(probe.target)
         # A missing nack suggests that our own messages are being lost.
         if not probe.alone and not probe.doubts:  # repeated failures of one member count once
             self._health.record_failure(max(0, probe.helpers - probe.nacks) if probe.helpers else 1)
         doubts = probe.doubts
-        max_reprobes = reprobes_before_suspicion(self._settings, self._view.table.live + 1)
         if not probe.alone and probe.target.state == "alive" and doubts < max_reprobes:
             self.probe(probe.target, doubts=doubts + 1)
             return

@@ -35,6 +35,14 @@ def supersedes(incarnation: int, state: MemberState, known_incarnation: int, kno
             return incarnation >= known_incarnation
 
 
+def transience(record: Record) -> int:
+    """Rank how likely a member is to vanish for good: 0 for a server, 1 for any other node, and 2 for a client."""
+    if record.role == "client":
+        return 2
+    about = parse_release_info(record.tags.get(TAG, ""))
+    return int(about.voter == "never" or about.diskless or about.batch_job or about.battery or about.outbound_only)
+
+
 class MemberEntry:
     """One entry of the member table. `since` is the tick at which the member entered its state.
 

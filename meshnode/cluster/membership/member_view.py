@@ -154,6 +154,29 @@ class MemberView:
         claim = self._authority.sign(Suspect(known.record.node_id, incarnation, self.me.record.node_id))
         self._on_state_claim(encode(claim), claim, reprobe_ticks)
 
+    def accuse_with_witness(self, known: MemberEntry, incarnation: int, reprobe_ticks: int) -> None:
+        """Suspect a member that a witness cannot reach either (see `sweep`), with the shortest timeout.
+
+        A new suspicion is not passed on. If the cause is a partition, it would reach the other side when that heals.
+        """
+        node_id = known.record.node_id
+        is_new = known.state == "alive"
+        if is_new:
+            self.accuse(known, incarnation, reprobe_ticks)
+        suspicion = self._suspicions.get(node_id)
+        if suspicion is None or not (is_new or suspicion.incarnation == incarnation):
+            return
+        if is_new:
+            suspicion.is_local = True
+            self.broadcasts.membership.drop(node_id)
+        suspicion.confirm_by_witness()
+        self._schedule(known, suspicion)
+
+    def is_confirmed_suspect(self, known: MemberEntry) -> bool:
+        """Whether a member is suspected, with all the confirmations that could hasten its death."""
+        suspicion = self._suspicions.get(known.record.node_id)
+        return suspicion is not None and suspicion.is_confirmed
+
     def claims_against(self, known: MemberEntry) -> tuple[bytes, ...]:
         """Return what a member has to refute, if anything."""
         if (report := self._death_reports.get(known.record.node_id)) is not None:
@@ -209,6 +232,9 @@ class MemberView:
 
     def entry(self, known: MemberEntry) -> Entry:
         """Convert a member to a state exchange entry."""
+        suspicion = self._suspicions.get(known.record.node_id)
+        if suspicion is not None and suspicion.is_local:
+            return Entry(known.alive, b"", 0, known.load)
         age_s = int((self._timers.now - known.since) * self._settings.tick_s) if known.claim else 0
         return Entry(known.alive, known.claim, age_s, known.load)
 
@@ -375,7 +401,10 @@ class MemberView:
 
     def _set_state(self, known: MemberEntry, state: MemberState, incarnation: int, claim: bytes) -> None:
         before = known.state
-        self._suspicions.pop(known.record.node_id, None)
+        suspicion = self._suspicions.pop(known.record.node_id, None)
+        if suspicion is not None:
+            for accuser in suspicion.accusers:
+                self.broadcasts.membership.drop((known.record.node_id, accuser))
         report = self._death_reports.pop(known.record.node_id, None)
         if report is not None and supersedes(report[1].incarnation, "dead", incarnation, state):
             if state in ("alive", "suspect"):
@@ -408,7 +437,8 @@ class MemberView:
         if not self._authority.is_authentic(claim):
             self.refused += 1
         elif suspicion.confirm(claim.accuser):
-            self.broadcasts.membership.put(claim.node_id, update)
+            # Each has its own key. Simultaneous confirmations would otherwise replace each other before they are sent.
+            self.broadcasts.membership.put((claim.node_id, claim.accuser), update)
             self._schedule(known, suspicion)
 
     def _schedule(self, known: MemberEntry, suspicion: Suspicion) -> None:

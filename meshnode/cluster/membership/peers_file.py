@@ -78,11 +78,11 @@ class PeersFile:
         return stored.peers
 
     def save(self, mesh_id: str) -> None:
-        """Store all other members that have not left, if they changed. Live ones come first: the list is truncated."""
+        """Store all other members that have not left, if they changed. Truncation drops clients, then dead nodes."""
         swim = self._swim
         peers = [
             StoredPeer(member.name, member.address, swim.alive(member.node_id).hex())
-            for member in sorted(swim.members(), key=lambda member: member.state)
+            for member in sorted(swim.members(), key=lambda member: (member.role == "client", member.state))
             if member.node_id != swim.me.node_id and member.state != "left"
         ]
         if peers != self._saved:

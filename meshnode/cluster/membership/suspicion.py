@@ -25,13 +25,24 @@ from meshnode.cluster.membership.settings import Settings
 class Suspicion:
     """One suspected member, at one incarnation. Times are ticks."""
 
-    __slots__ = ("_expected", "_max", "_min", "_reported", "_reporters", "accusers", "incarnation", "started")
+    __slots__ = (
+        "_expected",
+        "_max",
+        "_min",
+        "_reported",
+        "_reporters",
+        "accusers",
+        "incarnation",
+        "is_local",
+        "started",
+    )
 
     def __init__(self, settings: Settings, *, members: int, incarnation: int, accuser: str, started: int) -> None:
         """`members` counts all alive or suspect members, including this node and the suspect."""
         self.incarnation = incarnation
         self.started = started
         self.accusers = {accuser}
+        self.is_local = False  # only the suspect is notified
         self._min, self._max = suspicion_ticks(settings, members)
         self._reporters: set[str] = set()
         public = self._min - reprobes_before_suspicion(settings, members) * settings.probe_interval_ticks
@@ -43,10 +54,19 @@ class Suspicion:
 
     def confirm(self, accuser: str) -> bool:
         """Add an accuser. Return whether the confirmation is new and should be gossiped."""
-        if accuser in self.accusers or len(self.accusers) > self._expected:
+        if accuser in self.accusers or self.is_confirmed:
             return False
         self.accusers.add(accuser)
         return True
+
+    def confirm_by_witness(self) -> None:
+        """Expect no more confirmations. After a mass failure, too few members may be left to send them."""
+        self._expected = 0
+
+    @property
+    def is_confirmed(self) -> bool:
+        """Whether all expected confirmations have arrived."""
+        return len(self.accusers) > self._expected
 
     def report_death(self, accuser: str) -> None:
         """Note that a peer has declared the member dead."""
@@ -56,10 +76,9 @@ class Suspicion:
         """The tick at which the member counts as dead, if nothing changes."""
         if self._reporters and len(self._reporters | self.accusers) > 1:
             return self.started + self._reported
-        confirmations = len(self.accusers) - 1
-        if confirmations >= self._expected:
+        if self.is_confirmed:
             return self.started + self._min
-        share = math.log(confirmations + 1) / math.log(self._expected + 1)
+        share = math.log(len(self.accusers)) / math.log(self._expected + 1)
         return self.started + max(self._min, round(self._max - (self._max - self._min) * share))
 
 

@@ -5,10 +5,11 @@ from __future__ import annotations
 import random
 
 from meshnode.cluster.membership.effects import Changed, Effect, Send
-from meshnode.cluster.membership.messages import Ack, Alive, Ping, encode
+from meshnode.cluster.membership.messages import Ack, Alive, Ping, PingRequest, encode
 from meshnode.cluster.membership.settings import LAN
 from meshnode.cluster.membership.suspicion import reprobes_before_suspicion
 from meshnode.cluster.membership.swim import Swim
+from tests.meshnode.cluster.membership.steps import sent
 from tests.simulation.membership import make_record
 
 INTERVAL = LAN.probe_interval_ticks
@@ -42,9 +43,11 @@ def test_large_mesh_reprobes_before_suspecting() -> None:
     for others, rounds in ((MANY, 1 + reprobes), (FEW, 1)):
         swim = knowing(others)
         silent = others[0]
-        probes = pings(swim.probe_on_hint(silent.node_id))
+        swim.probe_on_hint(silent.node_id)
+        probes = set()
         while silent.name not in suspects(effects := swim.tick()):
-            probes += [ping for ping in pings(effects) if ping.target == silent.node_id]
+            requests = [send.message for send in sent(effects, PingRequest)]
+            probes |= {request.sequence for request in requests if request.target == silent.node_id}
         assert len(probes) == rounds
 
 

@@ -190,9 +190,10 @@ def test_indirect_ping_and_its_ack_are_relayed() -> None:
     assert (back.address, back.message.sequence, back.message.source) == (A.address, 77, B.node_id)  # type: ignore[union-attr]  # it is an Ack
 
 
-def test_ping_request_for_an_unknown_member_is_ignored() -> None:
+def test_ping_request_for_an_unknown_member_gets_only_a_nack() -> None:
     swim = swim_with(A)
-    assert not swim.step(PingRequest(77, "unknown", "victim:53", A.node_id), A.address)
+    effects = swim.step(PingRequest(77, "unknown", "victim:53", A.node_id), A.address)
+    assert effects == [Send(A.address, Nack(77, ME.node_id))]
 
 
 def test_an_unproven_source_gets_no_large_answer() -> None:
