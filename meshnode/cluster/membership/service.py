@@ -64,7 +64,7 @@ from meshnode.cluster.membership.swim import Swim
 from meshnode.cluster.membership.tcp_transport import TcpTransport
 from meshnode.cluster.membership.udp_transport import Dropped, Envelope, GossipTransport, PlainEnvelope, UdpTransport
 from meshnode.cluster.membership.user_events import Events
-from meshnode.core.addresses import is_virtual
+from meshnode.core.addresses import is_loopback, is_virtual
 from meshnode.core.decode_errors import UNDECODABLE
 from meshnode.core.runtime.driver import Driver
 from meshnode.core.runtime.ticks import Ticks
@@ -144,6 +144,8 @@ class Membership:
         self._round_trips = RoundTrips(settings.probe_interval_ticks * settings.tick_s)
         self._leave_complete: asyncio.Event | None = None
         self._source = ""  # source address of the datagram being processed
+        #: Consecutive probes of other hosts that succeeded over the coordination channel, without any ack by gossip.
+        self.channel_only_acks = 0
         self._closed = False
 
     async def start(self) -> None:
@@ -472,10 +474,19 @@ class Membership:
             settings = self._settings
             timeout_s = settings.probe_interval_ticks * settings.tick_s * max(1, settings.health_max)
             ack = await self._request(peer, ChannelPing(message), timeout_s=timeout_s)
+            record = self._swim.record(peer)
+            if record is not None and self._is_other_host(record.address):
+                self.channel_only_acks += 1
             self._run(self._current_core().step(ack, ""))
         except MeshError as error:
             # No retry needed: the probe times out, and the next exchange picks another peer.
             log.debug("membership request failed", peer=peer, asked=type(message).__name__, error=str(error))
+
+    def _is_other_host(self, address: str) -> bool:
+        """Whether gossip with this address crosses the network directly."""
+        host = address.rpartition(":")[0]
+        is_local = host == self._swim.me.address.rpartition(":")[0] or is_loopback(host)
+        return not (is_local or is_virtual(address))
 
     async def _exchange(self, peer: str, half: Exchange, mesh_id: str) -> None:
         answer = await self._request(peer, PushPull(mesh_id, half), timeout_s=_EXCHANGE_S)
@@ -524,6 +535,8 @@ class Membership:
                     return
                 if isinstance(message, Ack):
                     self._round_trips.answered(message.sequence, message.source, self._now())
+                    if self.channel_only_acks and self._is_other_host(source):
+                        self.channel_only_acks = 0
                 self._source = source
                 self._run(self._current_core().step(message, source))
                 self._source = ""

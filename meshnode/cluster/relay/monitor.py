@@ -2,7 +2,7 @@
 
 The node advertises an address once a member has dialed it (`reachability`). If the member can dial none, the node
 becomes outbound-only. While nobody responds it keeps its address, because an outage does not show that the address is
-wrong.
+wrong. If members respond only over their channels, gossip is blocked, and the node uses a relay until it works again.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import math
 import random
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
@@ -24,7 +24,7 @@ from meshnode.cluster.relay import protocol
 from meshnode.cluster.relay.reachability import DialBack, Verdict, blocked_ports
 from meshnode.cluster.relay.routes import NO_RELAY, Route
 from meshnode.cluster.relay.server import Relay
-from meshnode.cluster.relay.uplink import Uplink
+from meshnode.cluster.relay.uplink import MAX_CANDIDATES, Uplink
 from meshnode.core.addresses import ANY_HOST, is_loopback, is_own_ip, join_address, source_host, split_address
 from meshnode.core.backoff import backoff_delay
 
@@ -35,6 +35,11 @@ POLL_S = 2.0
 RECHECK_S, ISOLATED_S, RECHECK_MAX_S = 4.0, 16.0, 300.0
 #: Members asked per check.
 MAX_WITNESSES = 3
+#: Gossip counts as blocked after this many consecutive probes that succeeded only over a channel.
+BLOCKED_AFTER_ACKS = 4
+#: How long the older of two nodes waits for the other to move. Neither knows whose firewall is at fault.
+DEFER_S = 15.0
+VACATE_S = 10.0
 FORCED = "it was started with --outbound-only"
 
 
@@ -87,6 +92,8 @@ class AddressMonitor:
         self._last_seed = ANY_HOST
         self._has_moved = False  # the route to the mesh has changed since a member last dialed this node
         self._switching = asyncio.Lock()  # an isolated node retries its seeds while `run` looks for a relay
+        self._has_lost_gossip = False  # that is why this node uses a relay
+        self.gossip_problem = ""  # set while gossip is blocked and no relay replaces it
         self.direct = DirectAddress(membership.me.address, membership.me.channels)
         self.reason = FORCED if policy.outbound_only else ""
 
@@ -183,10 +190,58 @@ class AddressMonitor:
                 interval_s, checked_at = RECHECK_S / 2, -math.inf
             elif refuted != (refuted := self._refuted()) or is_isolated:
                 interval_s = min(interval_s, ISOLATED_S)
+            if self._has_lost_gossip:
+                interval_s = min(interval_s, ISOLATED_S)
             was_isolated = is_isolated
             if loop.time() >= checked_at + interval_s:
                 await (self._try_direct() if self.reason else self._confirm_direct())
                 interval_s, checked_at = backoff_delay(interval_s, RECHECK_MAX_S), loop.time()
+
+    async def watch_gossip(self, vacate: Callable[[float], Awaitable[None]]) -> None:
+        """Move to a relay when gossip is blocked. `vacate(timeout_s)` asks this node's own members to move."""
+        delay_s = POLL_S
+        while True:
+            await asyncio.sleep(delay_s * random.uniform(0.5, 1.0))  # blocked nodes must not choose each other forever
+            if not self._is_gossip_blocked():
+                self.gossip_problem = ""
+                delay_s = POLL_S
+                continue
+            if not self.gossip_problem:
+                self.gossip_problem = (
+                    f"members respond over their channels, but not to {self._dial_back.gossip} gossip, so events and "
+                    f"queries are lost; allow {self._dial_back.gossip} to and from {self.direct.address}"
+                )
+                log.warning(self.gossip_problem)
+            with suppress(OSError):
+                await self._bypass_gossip(vacate)
+            delay_s = backoff_delay(delay_s, ISOLATED_S)
+
+    def _is_gossip_blocked(self) -> bool:
+        if self.reason or self._membership.channel_only_acks < BLOCKED_AFTER_ACKS:
+            return False
+        if not self._witnesses("alive"):
+            self._membership.channel_only_acks = 0  # the others use this node as their relay, or will
+            return False
+        return True
+
+    async def _bypass_gossip(self, vacate: Callable[[float], Awaitable[None]]) -> None:
+        """Become outbound-only, unless gossip recovers or members depend on this node. Raises OSError."""
+        me = self._membership.me
+        witnesses = set(self._witnesses("alive"))
+        peers = [one for one in self._membership.members() if one.address in witnesses and one.state == "alive"]
+        if me.role == "node" and len(peers) == 1 and me.started < peers[0].started:
+            await asyncio.sleep(DEFER_S)
+        endpoint = await self._uplink.find_relay(self._witnesses("alive")[:MAX_CANDIDATES])
+        if await self._consult([endpoint]) == "" or not self._is_gossip_blocked():
+            return
+        self._relay.is_available = False
+        try:
+            await vacate(VACATE_S)  # relays forward to each other by gossip, so its members are cut off too
+            if not self._relay.attached():
+                await self._become_outbound_only(endpoint, self._silence(endpoint))
+                self._has_lost_gossip = True
+        finally:
+            self._relay.is_available = True
 
     def _leave_loopback(self) -> None:
         """Advertise this machine's first address, if the node started before there was one."""
@@ -222,7 +277,7 @@ class AddressMonitor:
         reason = await self._consult(witnesses)
         if reason is None and self._policy.may_move and not is_own_ip(self.direct.host):
             self._move(self._hosts(*witnesses)[0])  # unconfirmed, but the present address is certainly wrong
-        # Pings over TCP keep members alive while gossip is lost. That is their fault, unless this node has moved.
+        # Pings over TCP keep members alive while gossip is lost. Unless this node has moved, `watch_gossip` decides.
         is_their_fault = reason is None and bool(self._witnesses("alive")) and not self._has_moved
         if reason == "" or not witnesses or self._relay.attached() or is_their_fault:
             return
@@ -301,6 +356,7 @@ class AddressMonitor:
         async with self._switching:
             await self._uplink.stop()
             self.direct, self.reason = self.direct.at(host), ""
+            self._has_lost_gossip = False
             self._membership.advertise(*self.direct, outbound_only=False)
 
     async def _become_outbound_only(self, endpoint: str, reason: str) -> None:

@@ -94,6 +94,8 @@ class RelayNetwork:
     def describe(self) -> dict[str, Any]:
         """Return this component's health: how the node is reached, and what it relays for others."""
         if not self.monitor.reason:
+            if self.monitor.gossip_problem:
+                return {"status": "degraded", "problem": self.monitor.gossip_problem}
             if self.port is None and self._membership.me.role == "node":
                 return {"status": "ok", "cannot_relay": "another process uses the TCP port"}
             return {"status": "ok", "relaying_for": len(self._relay.attached()), "tunnels": self._relay.tunnels}
@@ -102,9 +104,12 @@ class RelayNetwork:
         problem = f"this node is outbound-only and reaches no relay: {self.uplink.problem or 'connecting'}"
         return {"status": "degraded", "outbound_only": self.monitor.reason, "problem": problem}
 
-    def stop_relaying(self) -> list[str]:
-        """Accept no more members, and return the node ids of the attached ones."""
+    def stop_relaying(self) -> None:
+        """Accept no more members."""
         self._relay.is_stopping = True
+
+    def attached(self) -> list[str]:
+        """Return the node ids of the members that use this node as their relay."""
         return self._relay.attached()
 
     # Gossip.

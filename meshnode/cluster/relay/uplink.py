@@ -116,9 +116,9 @@ class Uplink:
         request = Open(self._membership.mesh_id or "", target.encode(), channel)
         return await protocol.open_tunnel(self.endpoint, request, self._envelope, timeout_s=DIAL_BACK_TIMEOUT_S + 3)
 
-    async def find_relay(self) -> str:
+    async def find_relay(self, candidates: list[str] | None = None) -> str:
         """Return the endpoint of the first member that would accept a session. Raises OSError."""
-        return await self._first_accepting(self._candidates())
+        return await self._first_accepting(self._candidates() if candidates is None else candidates)
 
     async def wait_overdue(self) -> None:
         """Wait until this node has a relay that has missed a heartbeat."""

@@ -127,6 +127,9 @@ class CoreComponents(msgspec.Struct, frozen=True, kw_only=True):
             self.secured.save_revocations()  # those of the join, before the node counts as started
             self.supervisor.start("certificates", self.secured.watch_certificates)
         self.supervisor.start("own address", self.network.monitor.run)
+        self.supervisor.start(
+            "blocked gossip", lambda: self.network.monitor.watch_gossip(self.relay_handover.move_members)
+        )
         self.supervisor.start("silent relays", self._leave_silent_relays)
         await self.replication.start(mesh_id, founder=founded or is_founding(config.data_dir), alone=not config.seeds)
         end_founding(config.data_dir)

@@ -68,7 +68,12 @@ class RelayHandover:
 
     async def drain(self, timeout_s: float) -> None:
         """Stop accepting members, and wait until the attached ones no longer need this relay."""
-        members = self._network.stop_relaying()
+        self._network.stop_relaying()
+        await self.move_members(timeout_s)
+
+    async def move_members(self, timeout_s: float) -> None:
+        """Ask the attached members to use another relay. This one must already reject new sessions."""
+        members = self._network.attached()
         errors = (await request_all(self._mesh, members, VacateRelay(), timeout_s=timeout_s)).errors
         if failures := [str(error) for error in errors.values()]:
             log.warning("relayed requests may be interrupted", members=len(failures), error=failures[0])
