@@ -216,9 +216,10 @@ def _node(
     checks = [
         _check_component(f"{found.name or found.http}: {name}", part, found.gossip)
         for name, part in health["components"].items()
+        if name != "name"  # `_shared_names` covers every node
     ]
     key_file = keys.usable_file(given)
-    checks += _own_name(found, members)
+    checks += _shared_names(members)
     me: dict[str, Any] = next((member for member in members if member["node_id"] == found.node_id), {})
     checks += check_routes(found.name or found.http, me, members) if me else ()
     if not me.get("outbound_only"):
@@ -271,12 +272,16 @@ def _programs(found: LocalNode) -> Iterator[DoctorCheck]:
             yield DoctorCheck(f"program {program['name']} on {name}", False, why, advice)
 
 
-def _own_name(node: LocalNode, members: list[dict[str, Any]]) -> Iterator[DoctorCheck]:
-    """Check for a duplicate name, which makes addressing by name ambiguous."""
-    ids = [one["node_id"] for one in members if one["name"] == node.name and one["state"] == "alive"]
-    if len(ids) > 1:
-        result = f"{len(ids)} nodes have this name: {', '.join(one[:12] for one in ids)}"
-        yield DoctorCheck(f"{node.name}: name", False, result, "start all but one of them with another --name")
+def _shared_names(members: list[dict[str, Any]]) -> Iterator[DoctorCheck]:
+    """Check for duplicate names, which make addressing by name ambiguous."""
+    ids_by_name: dict[str, list[str]] = {}
+    for one in members:
+        if one["state"] == "alive" and one["role"] != "client":
+            ids_by_name.setdefault(one["name"], []).append(one["node_id"][:12])
+    for name, ids in ids_by_name.items():
+        if len(ids) > 1:
+            result = f"{len(ids)} nodes have this name: {', '.join(ids)}"
+            yield DoctorCheck(f"{name}: name", False, result, "start all but one of them with another --name")
 
 
 def _own_address(

@@ -177,6 +177,8 @@ def _named(key: str, value: Any, names: dict[str, str]) -> object:
         return f"{value} (the version of the shared state's format)"
     if key == "errors":
         return f"{_plain(value)} (responses to peers since this node started)"
+    if key == "name_conflicts":
+        return ". ".join(value.values())
     if key == "voters_down":
         return ", ".join(value) or "none"
     if key not in ("leader", "voters", "learners", "outdated"):

@@ -1,4 +1,4 @@
-"""Hints for common startup mistakes: a missing or wrong seed, a duplicate name, or a port in use."""
+"""Hints for common startup mistakes: a missing or wrong seed, or a port in use."""
 
 from __future__ import annotations
 
@@ -21,12 +21,6 @@ def startup_warnings(
             f"this node is in a mesh of its own; to join the local node {in_other_mesh[0].name}, start it with "
             f"--seed {in_other_mesh[0].gossip}"
         )
-    running = {node.node_id for node in other_local}
-    for other in others:
-        # A local node that was just killed is still listed as alive.
-        is_gone = other.node_id not in running and _host(other) == _host(me)
-        if other.name == me.name and not is_gone:
-            yield f"another node is called {me.name}, too, at {other.address}; start one of them with another --name"
 
 
 def port_conflict_hint(local_nodes: Iterable[LocalNode]) -> str:
@@ -45,7 +39,3 @@ def reject_http_seeds(seeds: Iterable[str], local_nodes: Iterable[LocalNode]) ->
     for seed in seeds:
         if (node := pages.get(seed)) is not None:
             raise ConfigError(f"{seed} is the address of {node.name}'s dashboard; join it with --seed {node.gossip}")
-
-
-def _host(member: Member) -> str:
-    return member.address.rpartition(":")[0]

@@ -98,7 +98,7 @@ class NodeMesh:
         if message.command in (TASK, TOOL) and self._variables is not None and self._variables.written_index:
             task: Any = message
             message = replace(task, after=self._variables.written_index)
-        node_id = self._directory.resolve(peer)
+        node_id = await self._directory.resolve_checked(peer)
         if self.charge is not None:
             message = self.charge(message, self._directory.get(node_id))
         try:
@@ -117,6 +117,8 @@ class NodeMesh:
         context = encode_tool_depth() if tool_depth.get() else None
         node_id = None
         try:
+            if directory.name_checks:  # rare, so other calls do not pay for a coroutine
+                await directory.resolve_checked(peer)
             node_id = peer if directory.has(peer) else directory.resolve(peer)
             body = pack(args)
             written = 0 if self._variables is None else self._variables.written_index
@@ -150,7 +152,7 @@ class NodeMesh:
 
     async def stream(self, peer: str, message: Request[R], *, timeout_s: float = 30.0) -> AsyncIterator[R]:
         """Send a request and iterate over the streamed reply."""
-        node_id = self._directory.resolve(peer)
+        node_id = await self._directory.resolve_checked(peer)
         try:
             async with aclosing(self._dispatch.stream(node_id, message, timeout_s=timeout_s)) as parts:
                 async for part in parts:
@@ -161,7 +163,7 @@ class NodeMesh:
 
     async def cast(self, peer: str, message: Event) -> None:
         """Send a one-way message with its channel's delivery guarantees."""
-        node_id = self._directory.resolve(peer)
+        node_id = await self._directory.resolve_checked(peer)
         try:
             await self._dispatch.cast(node_id, message)
         except Unreachable:

@@ -6,16 +6,13 @@ import asyncio
 import time
 from bisect import bisect_left, insort
 from collections import OrderedDict
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from weakref import WeakSet
 
 from meshnode.core.runtime.lifetime import Lifetime
 from meshnode.core.runtime.streams import Stream
 from meshnode.errors import Unreachable
-from meshnode.mesh import Member, MemberChange, MemberState
-
-_PREFERENCE: dict[MemberState, int] = {"alive": 0, "suspect": 1, "left": 2, "dead": 3}
-
+from meshnode.mesh import Member, MemberChange
 
 MAX_CHANGES_PER_MEMBER = 8  # buffered changes per member
 
@@ -85,7 +82,7 @@ class MemberWatch(Stream[MemberChange]):
 
 
 class MemberDirectory:
-    """Members by id and name. A shared name resolves to a live member, then to the newest."""
+    """Members by id and name. A shared name resolves to the oldest member that runs; see `name_conflicts`."""
 
     def __init__(self) -> None:
         self._by_id: dict[str, Member] = {}
@@ -96,6 +93,9 @@ class MemberDirectory:
         self._followers: dict[str, list[Callable[[str | None], None]]] = {}  # by name
         self.lifetime = Lifetime()  # of the watches; it outlasts the components that read them
         self._gone_at: dict[str, float] = {}  # monotonic time of each observed departure
+        self.on_namesake: Callable[[str], None] = lambda _: None  # a member has arrived under a name that is in use
+        self.name_checks: dict[str, asyncio.Event] = {}  # the shared names whose members are being pinged
+        self.unresponsive: set[str] = set()  # the ids of those that did not respond
 
     def apply(self, change: MemberChange) -> None:
         """Apply a membership change and notify watchers."""
@@ -110,6 +110,10 @@ class MemberDirectory:
         elif change.before in ("alive", "suspect"):
             self._gone_at[member.node_id] = time.monotonic()
         self._by_name.setdefault(member.name, {})[member.node_id] = member
+        if known is None or known.started != member.started or not _is_live(known):
+            self.unresponsive.discard(member.node_id)
+            if _is_live(member) and len(self.namesakes(member.name)) > 1:
+                self.on_namesake(member.name)
         if known is not None and known.name != member.name:
             self._notify_followers(known.name)
         self._notify_followers(member.name)
@@ -122,6 +126,7 @@ class MemberDirectory:
         if (known := self._by_id.pop(node_id, None)) is not None:
             self._notify_followers(known.name)
         self._gone_at.pop(node_id, None)
+        self.unresponsive.discard(node_id)
         for watch in list(self._watches):
             watch.forget(node_id)
 
@@ -138,8 +143,40 @@ class MemberDirectory:
             raise Unreachable(f"no member is named {peer!r}; `meshnode members` lists them")
         if len(holders) == 1:
             return next(iter(holders))
-        best = min(holders.values(), key=lambda member: (_PREFERENCE[member.state], -member.incarnation))
+        namesakes = self.namesakes(peer)
+        if namesakes:
+            return min(namesakes, key=lambda member: member.node_id in self.unresponsive).node_id
+        best = min(holders.values(), key=lambda member: (member.state == "dead", -member.incarnation))
         return best.node_id
+
+    async def resolve_checked(self, peer: str) -> str:
+        """Like `resolve`, but first wait for a check of that name, if one is in progress."""
+        if peer in self.name_checks:
+            await self.name_checks[peer].wait()
+        return self.resolve(peer)
+
+    def namesakes(self, name: str) -> list[Member]:
+        """Return the live members that compete for a name, oldest first.
+
+        Clients do not compete with nodes, and a member whose address a newer one has taken cannot be running.
+        """
+        live = [member for member in self._by_name.get(name, {}).values() if _is_live(member)]
+        rivals = [member for member in live if member.role == "node"] or live
+        rivals.sort(key=lambda member: (member.started, member.node_id))
+        newest_at = {member.address: member for member in rivals}
+        return [member for member in rivals if newest_at[member.address] is member]
+
+    def shared_names(self) -> list[str]:
+        """Return the names that several members have, in any state."""
+        return [name for name, holders in self._by_name.items() if len(holders) > 1]
+
+    def finish_check(self, name: str, responses: Mapping[str, bool]) -> None:
+        """Record whether members with this name have responded, by id, and release the requests that wait."""
+        self.unresponsive.difference_update(responses)
+        self.unresponsive.update(node_id for node_id, has_responded in responses.items() if not has_responded)
+        if name in self.name_checks:
+            self.name_checks.pop(name).set()
+        self._notify_followers(name)
 
     def follow(self, peer: str, listener: Callable[[str | None], None]) -> Callable[[], None]:
         """Call `listener` with `resolve(peer)`, now and whenever that may have changed; with None if the name is free.
@@ -188,3 +225,7 @@ class MemberDirectory:
             if not holders:
                 del self._by_name[known.name]
             del self._sorted[bisect_left(self._sorted, (known.name, node_id))]
+
+
+def _is_live(member: Member) -> bool:
+    return member.state in ("alive", "suspect")

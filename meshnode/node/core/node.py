@@ -41,6 +41,7 @@ from meshnode.node.core.facade import NodeMesh
 from meshnode.node.core.former_mesh import FormerMesh
 from meshnode.node.core.listeners import Profile
 from meshnode.node.core.member_directory import MemberDirectory
+from meshnode.node.core.name_conflicts import NameConflicts
 from meshnode.node.core.user_handlers import UserHandler
 from meshnode.state.hold import Hold
 from meshnode.state.replication.messages import LocateLeader
@@ -88,6 +89,7 @@ class CoreNode:
         self._admission = Admission(self.node_id, self.name)
         self.dispatch.admit = self._admission.assembling
         self.mesh = NodeMesh(self.identity.node_id, self.directory, self.dispatch)
+        self._name_conflicts = NameConflicts(self.node_id, self.directory, self.dispatch.request)
         self._failed_writes = failed_writes.FailedWrites()
         self.absent_servers = AbsentServers(
             self.config.data_dir if self.config.role == "node" else None, self._failed_writes
@@ -122,6 +124,7 @@ class CoreNode:
 
                 self._stack.push_async_callback(asyncio.to_thread, export(self.spans, self.config.otlp))
             await self._assemble(self._assembly(self._stack))
+            self._stack.push_async_callback(self._name_conflicts.close)
             await self._stack.enter_async_context(self._failed_writes.retrying())
             async with self._lifetime.guard():
                 await self._join()
@@ -326,11 +329,13 @@ class CoreNode:
     def status(self) -> dict[str, Any]:
         """Return the state of Raft and the channels. Nodes appear as ids; `leader` is None if unknown."""
         state = self._running().replication.status()
+        conflicts = self._name_conflicts.describe()
         return {
             "name": self.name,
             "node_id": self.node_id,
             "mesh_id": self.mesh_id,
             "members": sum(member.state == "alive" for member in self.members()),
+            **({"name_conflicts": conflicts} if conflicts else {}),
             "leader": state.leader,
             "term": state.term,
             "commit_index": state.commit_index,

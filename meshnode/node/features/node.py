@@ -160,7 +160,9 @@ class Node(CoreNode):
             state["consensus"] |= {"problem": freshness.problem, "diverged": True}
         elif (problem := self._running().replication.missing_voters()) is not None:
             state["consensus"].setdefault("problem", f"no leader: {problem}")
-        return {**self._running().health(), **state, "descriptors": file_descriptors.describe()}
+        conflict = self._name_conflicts.problem(self.name)
+        name = {"name": {"status": "degraded", "problem": conflict}} if conflict else {}
+        return {**self._running().health(), **state, **name, "descriptors": file_descriptors.describe()}
 
     def progress(self) -> list[dict[str, Any]]:
         """Return the status of this node's running and recent evaluations, as plain values."""

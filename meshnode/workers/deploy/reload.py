@@ -42,7 +42,7 @@ async def reload(mesh: Mesh, node: str | None = None) -> dict[str, Any]:
         return await _reload(mesh, mesh.me)
     for member in mesh.members():
         if member.state == "alive" and node in (member.name, member.node_id):
-            return await _reload(mesh, member)
+            return await _reload(mesh, member, node)  # the mesh resolves a name that several members have
     raise Unreachable(f"no live member is named {node!r}; `meshnode members` lists them")
 
 
@@ -59,6 +59,6 @@ async def _try_reload(mesh: Mesh, member: Member) -> dict[str, Any]:
         return {"node": member.name, "error": str(error)}
 
 
-async def _reload(mesh: Mesh, member: Member) -> dict[str, Any]:
-    reloaded = await mesh.request(member.node_id, Reload(), timeout_s=TIMEOUT_S)
+async def _reload(mesh: Mesh, member: Member, peer: str = "") -> dict[str, Any]:
+    reloaded = await mesh.request(peer or member.node_id, Reload(), timeout_s=TIMEOUT_S)
     return {"node": member.name, "version": reloaded.version, "programs": reloaded.programs}

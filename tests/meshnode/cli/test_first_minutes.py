@@ -104,14 +104,6 @@ def test_a_forgotten_seed_warns() -> None:
     assert not list(startup_warnings(me, "mine", [me], []))
 
 
-def test_a_duplicate_name_warns_unless_that_node_was_just_killed() -> None:
-    me, twin = member("x", "1", "10.0.0.1:1"), member("x", "2", "10.0.0.2:1")
-    assert [
-        message for message in startup_warnings(me, "m", [me, twin], []) if "called x, too, at 10.0.0.2:1" in message
-    ]
-    assert not list(startup_warnings(me, "m", [me, member("x", "3", "10.0.0.1:7")], []))
-
-
 async def test_doctor_reports_duplicate_names_and_ignores_dead_clients(meshnode: CommandLine, node: StandIn) -> None:
     me, _ = StandIn.members(node)
     gone = Member(name="notebook", node_id="cc", state="dead", address="127.0.0.1:1", role="client")
