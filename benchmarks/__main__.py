@@ -22,6 +22,7 @@ ALL: dict[str, tuple[list[str], str]] = {
     "encryption": (["1"], "encryption overhead"),
     "consensus": ([], "writes and reads of the replicated log"),
     "consensus.leases": (["1000", "5"], "CPU time of the leader while 1,000 nodes renew their leases"),
+    "consensus.handover": (["5", "2"], "handover of a held name vs. etcdctl lock"),
     "variables": (["1"], "shared variables in Redis vs. plain redis-py"),
     "gossip": ([], "gossip convergence, idle traffic and failure detection"),
     "scale": (["10", "100"], "bytes and CPU per node in simulated meshes with models, leases and churn"),

@@ -209,7 +209,7 @@ class NameTaken(InvalidInput):
     """Another session holds a variable of that name."""
 
     category = Category.BUSY
-    advice = "Register it again once that session has ended."
+    advice = "Wait for the name with `hold`."
 
 
 class SessionEnded(InvalidInput):

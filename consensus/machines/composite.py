@@ -147,6 +147,8 @@ _result_decoder: msgspec.msgpack.Decoder[Any] = msgspec.msgpack.Decoder(Result)
 _advance_decoder = msgspec.msgpack.Decoder(Advance)
 _SETS_PREFIX = _encoder.encode(variables.Sets("", [], "", []))[:6]  # an array of five, tagged "sets"
 _COMPARE_PREFIX = _encoder.encode(variables.Compare("", 0, 0))[:9]  # an array of seven, tagged "compare"
+_STOP_PREFIX = _encoder.encode(sessions.Stop(""))[:6]  # an array of two, tagged "stop"
+_STOP_WITHIN_BYTES = 64  # the header of a Run is shorter
 _PLAIN_PREFIXES = (_SET_PREFIX, _SETS_PREFIX, _COMPARE_PREFIX)
 _ADVANCE_PREFIX = _encoder.encode(Advance(0))[:2]  # an array of two, tagged 3
 _header_decoder = msgspec.msgpack.Decoder(_Header)
@@ -217,6 +219,11 @@ def _commands_in(entries: Iterable[bytes]) -> Iterator[Command]:
         except MALFORMED:
             continue
         yield command
+
+
+def may_stop_session(entry: bytes) -> bool:
+    """Return whether an entry looks like a Stop. It is not decoded, so use this only for scheduling."""
+    return _STOP_PREFIX in entry[:_STOP_WITHIN_BYTES]
 
 
 def nests_too_deep(entry: bytes) -> bool:

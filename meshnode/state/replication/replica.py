@@ -19,7 +19,15 @@ import structlog
 
 from consensus.errors import ConsensusError, EntryTooDeep, EntryTooLarge, NotLeader, ProtocolViolation, Refused
 from consensus.machines import formats, runs
-from consensus.machines.composite import Change, Machine, encode_advance, formats_wanted, gives_budget, nests_too_deep
+from consensus.machines.composite import (
+    Change,
+    Machine,
+    encode_advance,
+    formats_wanted,
+    gives_budget,
+    may_stop_session,
+    nests_too_deep,
+)
 from consensus.machines.variables import TRIMMED_BYTES
 from consensus.nested_msgpack import MAX_NESTING
 from consensus.raft.configuration import Configuration
@@ -396,7 +404,10 @@ class Replica:
                     self._encoded = (effect.message, raw)
                 self._send(effect.to, RAFT, raw)
             case Apply():
-                if self.core.state.leadership is not None or self._batches.is_waiting:
+                is_release = self._may_release_name(effect)
+                if is_release and self.leads:
+                    self._run((*self.core.spread(), *self.core.announce(self.core.commit_index)))
+                if is_release or self.core.state.leadership is not None or self._batches.is_waiting:
                     if self._unapplied:
                         self.catch_up()
                     self._apply(effect)
@@ -433,6 +444,10 @@ class Replica:
             case Restore():
                 self.catch_up()
                 self._restore(effect)
+
+    def _may_release_name(self, effect: Apply) -> bool:
+        """Return whether another node may be waiting for these entries in `hold`, so that no batching delay applies."""
+        return len(self.machine.sessions) > 0 and any(may_stop_session(entry.data) for entry in effect.entries)
 
     def _persisted(self, number: int, error: Exception | None) -> None:
         if error is None:

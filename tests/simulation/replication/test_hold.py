@@ -33,6 +33,14 @@ async def test_a_waiter_sends_nothing_until_the_release(world, leader, follower)
 
 
 @scenario
+async def test_a_release_skips_the_batching_delays_of_replicas(world, leader, follower):
+    async with hold(leader):
+        await asyncio.sleep(1)
+    await asyncio.sleep(0.005)  # two network delays
+    assert not any(node.variables.peek("holder", None) for node in world.nodes.living)
+
+
+@scenario
 async def test_many_waiters_take_turns_at_a_cost_per_node(world, leader, follower):
     tokens = []
 
