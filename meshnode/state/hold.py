@@ -35,7 +35,7 @@ class HolderSession(Session):
     """The session that holds `name`. Its `token` is greater than that of every earlier holder."""
 
     def __init__(self, sessions: Sessions, name: str, ttl_s: float) -> None:
-        super().__init__(sessions, ttl_s, {})
+        super().__init__(sessions, sessions.state, sessions.variables_of(lambda: self), ttl_s, {})
         self.name = name
         self.token = 0
 

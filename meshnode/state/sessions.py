@@ -76,17 +76,10 @@ class Session:
     From then on, every write through it raises SessionEnded.
     """
 
-    def __init__(self, sessions: Sessions, ttl_s: float, metadata: Mapping[str, str]) -> None:
-        state = sessions.state
-        self.variables = Variables(
-            state,
-            sessions.declared,
-            sessions.writer,
-            session=self._live_id,
-            propose=self._propose,
-            mismatch=sessions.mismatch,
-            member=sessions.member,
-        )
+    def __init__(
+        self, sessions: Sessions, state: State, variables: Variables, ttl_s: float, metadata: Mapping[str, str]
+    ) -> None:
+        self.variables = variables
         self._sessions = sessions
         self._state = state
         self._ttl_s = ttl_s
@@ -354,11 +347,11 @@ class Sessions:
         member: Callable[[str], Member | None] = lambda _: None,
     ) -> None:
         self.state = state
-        self.declared = declared
+        self._declared = declared
         self.owner = owner
         self.writer = writer
-        self.mismatch = mismatch
-        self.member = member
+        self._mismatch = mismatch
+        self._member = member
         self.opened: set[Session] = set()
         self.removals = RemovalListeners(state)
         self.turns: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()  # of the waiters for each name
@@ -366,7 +359,20 @@ class Sessions:
 
     def make(self, ttl_s: float, metadata: Mapping[str, str] | None) -> Session:
         """Create a session without starting it."""
-        return Session(self, ttl_s, metadata or {})
+        session: Session = Session(self, self.state, self.variables_of(lambda: session), ttl_s, metadata or {})
+        return session
+
+    def variables_of(self, session: Callable[[], Session]) -> Variables:
+        """Return variables that write through a session, which need not exist yet."""
+        return Variables(
+            self.state,
+            self._declared,
+            self.writer,
+            session=lambda: session()._live_id(),
+            propose=lambda command, timeout_s: session()._propose(command, timeout_s),
+            mismatch=self._mismatch,
+            member=self._member,
+        )
 
     async def close(self) -> None:
         """End all open sessions, and all waits for a name."""

@@ -62,7 +62,9 @@ class ResumingCurrentWatch:
     """The current value of one variable or of all, and then every change. Each new connection catches up."""
 
     def __init__(self, name: str | None) -> None:
-        self._path = "/current-variables" if name is None else f"/current-variables?name={quote(name, safe='')}"
+        self._path = (
+            "/current-variables/watch" if name is None else f"/current-variables/watch?name={quote(name, safe='')}"
+        )
         self._latest: dict[str, dict[str, Any]] = {}  # the last change of each variable that exists
         self._version: int | None = None  # up to which everything has been yielded
 

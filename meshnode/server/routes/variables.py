@@ -194,7 +194,7 @@ def _choices(body: VariableWriteBody) -> Any:
 
 ROUTES = [
     Route("/variables", list_variables),
-    Route("/current-variables", watch_current),
+    Route("/current-variables/watch", watch_current),
     Route("/variables/{name:path}/history", get_history),
     Route("/variables/{name:path}/watch", watch_variable),
     Route("/variables/{name:path}", get_variable, methods=["GET"]),

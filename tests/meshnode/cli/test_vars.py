@@ -6,6 +6,9 @@ import re
 
 import pytest
 
+from consensus.machines.sessions import Start
+from consensus.machines.values import Declaration
+from consensus.machines.variables import Register
 from meshnode.cli.variables import commands as vars_command
 from tests.meshnode.cli.command import CommandLine
 from tests.meshnode.cli.terminal import in_a_terminal
@@ -32,6 +35,8 @@ async def test_a_value_may_begin_with_a_minus(meshnode: CommandLine, node: Stand
         (("cas", "x", "-1", "-j", "2"), "No such option.*-j.*; see `meshnode vars cas --help`"),
         (("set", "x", "-1", "--metadata"), "--metadata'? requires an argument"),
         (("set", "x"), "Missing argument 'VALUE'"),
+        (("watch",), "give a NAME"),
+        (("watch", "x", "--current", "--after", "1"), "either --current or --after"),
     ],
 )
 async def test_invalid_options_are_still_rejected(meshnode: CommandLine, line: tuple[str, ...], told: str) -> None:
@@ -63,3 +68,11 @@ async def test_long_values_are_truncated_only_for_display(
     assert "word word" in output
     assert len(output.splitlines()) < 10
     assert value.strip() in in_a_terminal(vars_command.list_, monkeypatch, "--json")
+
+
+async def test_the_list_names_the_holder(meshnode: CommandLine, node: StandIn) -> None:
+    await node.variables.register("plain", int, 0)
+    await node.variables.state.propose(Start("s", "a node id", 60_000))
+    await node.variables.state.propose(Register(Declaration("scheduler", "int", 0, session="s"), "worker-7"))
+    assert re.search(r"scheduler .* worker-7", (await meshnode.run("vars", "list")).out)
+    assert [one["holder"] for one in (await meshnode.run("vars", "list", "--json")).json] == [None, "worker-7"]

@@ -28,7 +28,7 @@ RULES = {
     ("read", "GET", "mesh"): """
         /advice /app /demos /ecosystems /events /members /programs /tap /programs/{name}
         /models /models/limits /models/spent
-        /variables /variables/{name} /variables/{name}/history /variables/{name}/watch /current-variables
+        /variables /variables/{name} /variables/{name}/history /variables/{name}/watch /current-variables/watch
         /data/runs /data/runs/{run} /data/runs/{run}/beside/{other} /data/runs/{run}/rows /data/runs/{run}/scores
         /data/runs/{run}/end /data/runs/{run}/records /data/runs/{run}/resolve /data/runs/{run}/search
         /detached-runs /detached-runs/{run} /detached-runs/{run}/result
