@@ -140,17 +140,20 @@ class ChangeFeed:
             timer.cancel()
             self._idle.pop(follower, None)
 
-    def reached(self, peer: str, raw: bytes) -> None:
-        """Record a follower's `FollowerPosition` progress report."""
-        with contextlib.suppress(*UNDECODABLE):
+    def reached(self, peer: str, raw: bytes) -> int:
+        """Record a follower's `FollowerPosition` progress report. Return the index that it waits for, or 0."""
+        try:
             message = _decode_reached(raw)
-            follower = self._followers.get(peer, {}).get(message.number)
-            if follower is not None:
-                follower.index = max(follower.index, message.index)
-                if message.awaited:
-                    self.flush(peer, message.awaited)
-                else:
-                    follower.reported_at = asyncio.get_running_loop().time()
+        except UNDECODABLE:
+            return 0
+        follower = self._followers.get(peer, {}).get(message.number)
+        if follower is not None:
+            follower.index = max(follower.index, message.index)
+            if message.awaited:
+                self.flush(peer, message.awaited)
+            else:
+                follower.reported_at = asyncio.get_running_loop().time()
+        return message.awaited
 
     async def stream(
         self, index: int, follower: tuple[str, int] = ("", 0), reads: int | None = None

@@ -106,7 +106,6 @@ class FeedFollower:
         self._source = ""
         self._number = 0
         self._reported_at = -math.inf
-        self._is_throttled = False  # as the source last reported
         self._awaited = 0  # the highest index that it was asked to send without delay
         self._reader_index = 0  # the highest index that a reader has waited for
         self._applied_index = 0  # unlike the machine's index, it counts entries without a command
@@ -135,11 +134,10 @@ class FeedFollower:
                 self._send(self._source, _encode(FollowerPosition(self._number, self._machine.index)))
 
     def expect(self, index: int) -> None:
-        """Get the entry at `index` soon, even from a source that delays its parts, because a reader is waiting."""
+        """Get the entry at `index` without a batching delay, or from another source, because a reader is waiting."""
         self._reader_index = max(self._reader_index, index)
         self._wakeup.set()
-        is_ahead = asyncio.get_running_loop().time() < self._reported_at + 2 * OWN_PAUSE_S
-        if self._source and (is_ahead or self._is_throttled) and index > self._awaited:
+        if self._source and index > self._awaited:
             self._awaited = index
             self._send(self._source, _encode(FollowerPosition(self._number, self._machine.index, index)))
 
@@ -297,7 +295,7 @@ class FeedFollower:
             self._restored(index)
 
     def _apply(self, part: FeedPart) -> None:
-        machine, self._is_throttled = self._machine, part.is_throttled
+        machine = self._machine
         changes: list[Change] = []
         fresh: list[CommandRun] = []
         for first, commands in part.stretches:

@@ -140,7 +140,7 @@ class FeedPart(msgspec.Struct, array_like=True, frozen=True):
     is_complete: bool = False
     replicas: Replicas | None = None  # sent at the start of a stream, and when they change
     history: tuple[Lineage, int] | None = None  # likewise: the replica's lineage, up to its applied index
-    is_throttled: bool = False  # the replica has many followers, and may delay the next part noticeably
+    is_throttled: bool = False  # the next part may be late; only then do followers up to 0.7.0 send `awaited`
 
 
 class Follow(Request[FeedPart], array_like=True, frozen=True):
@@ -161,7 +161,8 @@ class Follow(Request[FeedPart], array_like=True, frozen=True):
 class FollowerPosition(msgspec.Struct, array_like=True, frozen=True):
     """A follower's report that it has applied everything up to `index`, which stream `number` may skip.
 
-    `awaited` is an index that a reader is waiting for, to be sent without a batching delay.
+    `awaited` is an index that a reader is waiting for, to be sent without a batching delay. A replica, which has no
+    stream, sends that to the leader.
     """
 
     number: int

@@ -56,7 +56,7 @@ from meshnode.core.lease_clock import lease_clock as _clock
 from meshnode.core.runtime.driver import Driver
 from meshnode.state.replication.apply_entries import apply_entries
 from meshnode.state.replication.group_commit import GroupCommit
-from meshnode.state.replication.messages import LOST, RAFT, SUBMITTED, CommandRun, Outcome
+from meshnode.state.replication.messages import LOST, RAFT, REACHED, SUBMITTED, CommandRun, FollowerPosition, Outcome
 from meshnode.state.replication.proposal_batches import OutcomeReceiver, PendingProposals, ProposalBatch
 from meshnode.state.replication.store import Store
 
@@ -135,6 +135,7 @@ class Replica:
         self._is_batching = False  # the last active tick had several proposals
         self._announcing: asyncio.TimerHandle | None = None
         self._spreading: asyncio.TimerHandle | None = None
+        self._awaited_index = 0  # the highest that a reader has waited for
         self._unapplied: list[Apply] = []  # deferred by a follower; flushed before the lag is observable
         self._applying: asyncio.TimerHandle | None = None
         self._reads: dict[int, asyncio.Future[int]] = {}
@@ -274,6 +275,15 @@ class Replica:
         """Send the commit index to a follower ahead of a response, so that it can read its own write."""
         self._run(self.core.announce(self.core.commit_index, peer))
 
+    def expect(self, index: int) -> None:
+        """Get and apply the committed entry at `index` without any batching delay, because a reader is waiting."""
+        if index <= self._awaited_index:
+            return
+        self._awaited_index = index
+        self.catch_up()
+        if self.core.commit_index < index and self.core.leader is not None and not self.leads:
+            self._send(self.core.leader, REACHED, msgspec.msgpack.encode(FollowerPosition(0, 0, index)))
+
     def read(self) -> asyncio.Future[int]:
         """Return a future for the linearizable read index, resolved once that index is applied locally."""
         self._pass_time()
@@ -407,7 +417,8 @@ class Replica:
                 is_release = self._may_release_name(effect)
                 if is_release and self.leads:
                     self._run((*self.core.spread(), *self.core.announce(self.core.commit_index)))
-                if is_release or self.core.state.leadership is not None or self._batches.is_waiting:
+                is_awaited = is_release or self._batches.is_waiting or effect.first_index <= self._awaited_index
+                if is_awaited or self.core.state.leadership is not None:
                     if self._unapplied:
                         self.catch_up()
                     self._apply(effect)

@@ -339,8 +339,6 @@ class Replication:
     async def reach(self, index: int, timeout_s: float = 10.0) -> None:
         """Wait until the entry at `index` is applied locally. Raises NoLeader."""
         self.follow()
-        if self._replica is not None:
-            self._replica.catch_up()
         await self._barriers.reach(index, timeout_s)
 
     def listen(self, listener: Listener) -> Callable[[], None]:
@@ -410,8 +408,11 @@ class Replication:
             self._read_requests.on_response(source, answer)
 
     def receive_follower_position(self, source: str, raw: bytes) -> None:
-        """Handle a feed follower's progress report."""
-        self._feed.reached(source, raw)
+        """Handle a follower's progress report, and hurry the entry that it waits for."""
+        awaited = self._feed.reached(source, raw)
+        if awaited and self._replica is not None:
+            self._replica.expect(awaited)
+            self._replica.send_commit_index(source)
 
     def lost(self, peer: str) -> None:
         """Handle a lost connection to a peer."""
@@ -507,7 +508,9 @@ class Replication:
             self._on_progress()
 
     def _on_awaiting(self, index: int) -> None:
-        if self._follower is not None:
+        if self._replica is not None and self._is_member:
+            self._replica.expect(index)
+        elif self._follower is not None:
             self._follower.expect(index)
 
     def _on_progress(self) -> None:

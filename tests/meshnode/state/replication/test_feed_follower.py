@@ -56,15 +56,15 @@ async def test_progress_reports_are_rate_limited(monkeypatch: pytest.MonkeyPatch
     assert reports == [FollowerPosition(9, 1)]
 
 
-async def test_only_a_source_that_delays_parts_learns_of_a_waiting_reader() -> None:
+async def test_the_source_learns_once_of_a_waiting_reader() -> None:
     reports: list[FollowerPosition] = []
     follower = following(reports, [])
     follower._source, follower._number = "source", 9
     follower.expect(2)
-    follower._apply(FeedPart(1, "leader", stretches=[(1, [OPEN])], is_throttled=True))
+    follower._apply(FeedPart(1, "leader", stretches=[(1, [OPEN])]))
     follower.expect(3)
     follower.expect(3)
-    assert reports == [FollowerPosition(9, 1, awaited=3)]
+    assert reports == [FollowerPosition(9, 0, awaited=2), FollowerPosition(9, 1, awaited=3)]
 
 
 @pytest.mark.parametrize(("limit", "value"), [("MAX_LOCAL_ENTRIES", 2), ("MAX_LOCAL_BYTES", 2 * len(OPEN))])
