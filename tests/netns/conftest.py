@@ -152,6 +152,10 @@ class Lab:
             self.cut(one, other)
             self.cut(other, one)
 
+    def unplug(self, host: str) -> None:
+        """Drop all packets of a host at once, for good."""
+        ip("link", "set", f"to-{host}", "nomaster", inside=self.namespace("switch"))
+
     def heal(self) -> None:
         """Restore all links."""
         for sender, receiver in self.cuts:
