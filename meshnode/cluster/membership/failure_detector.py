@@ -111,7 +111,7 @@ class Prober:
         self.leave_acks: set[str] = set()  # members that acknowledged this node's leave
         self._sweep = Sweep(view, settings, timers, health, rng, ping=self._ping_for_sweep, probe=self._probe_for_sweep)
         view.suspected = self._on_suspected
-        view.doubted = self.probe
+        view.doubted = self._on_doubted
         view.twin = lambda record: self.identify(
             IdentityHolder(record.name, record.address, record.started),
             [helper.record.address for helper in view.table.sample(rng, settings.indirect_probes)],
@@ -343,6 +343,10 @@ class Prober:
         ping = Ping(self._sequence, node_id, view.me.record.node_id, view.me.load, updates)
         self._out.append(Send(address, ping, node_id))
         return self._sequence
+
+    def _on_doubted(self, known: MemberEntry) -> None:
+        if not self._sweep.take_over(known):  # which limits the rate when hundreds of deaths are reported
+            self.probe(known)
 
     def _on_suspected(self, known: MemberEntry) -> None:
         live = self._view.table.live

@@ -76,6 +76,7 @@ class Sweep:
         self._lossy = 0  # witnesses that missed a ping
         self._slow = 0  # responses that came late
         self._is_running = False
+        self._is_mass_failure = False
 
     def on_failed_probe(self, target: MemberEntry) -> None:
         """Start or widen the sweep."""
@@ -94,6 +95,14 @@ class Sweep:
             self._is_running = True
             # Under overload, the ack arrives in the meantime.
             self._timers.after(self._settings.probe_interval_ticks, self._run_round)
+
+    def take_over(self, member: MemberEntry) -> bool:
+        """Check this member next, if a mass failure is in progress. Return whether one is."""
+        if not (self._is_running and self._is_mass_failure and self._is_reliable()):
+            return False
+        self._remaining.append(member)
+        self._allowance += 1
+        return True
 
     def on_ack(self, ack: Ack) -> None:
         """Note a member's response to any ping."""
@@ -129,9 +138,9 @@ class Sweep:
 
     def _run_round(self) -> None:
         silent = sum(pending.rounds >= 2 for pending in self._pending.values())
-        is_mass_failure = bool(self._witnesses) and silent > max(1, _SILENT_PER_LATE * (self._lossy + self._slow))
+        self._is_mass_failure = bool(self._witnesses) and silent > max(1, _SILENT_PER_LATE * (self._lossy + self._slow))
         for node_id, pending in list(self._pending.items()):
-            if not self._follow_up(pending, is_mass_failure):
+            if not self._follow_up(pending):
                 del self._pending[node_id]
         if self._is_reliable():
             self._add_batch()
@@ -152,7 +161,7 @@ class Sweep:
     def _send_ping(self, pending: _Pending) -> None:
         pending.pings[self._ping(pending.member)] = self._timers.now
 
-    def _follow_up(self, pending: _Pending, is_mass_failure: bool) -> bool:
+    def _follow_up(self, pending: _Pending) -> bool:
         """Ping or probe a member that has not responded. Return whether to continue with it."""
         member = pending.member
         pending.rounds += 1
@@ -166,7 +175,7 @@ class Sweep:
         silent_rounds = max(_SILENT_ROUNDS_MIN, reprobes_before_suspicion(self._settings, self._view.table.live + 1))
         if member.position < 0:
             return pending.rounds < 2 * (silent_rounds + _PROBE_ROUNDS)  # it still counts as silent
-        if len(pending.pings) >= silent_rounds and is_mass_failure:
+        if len(pending.pings) >= silent_rounds and self._is_mass_failure:
             self._probe(member)
         elif self._witnesses or pending.rounds % _SILENT_ROUNDS_MIN == 0:
             self._send_ping(pending)
