@@ -22,10 +22,10 @@ class RoundTrips:
         self._seconds: dict[str, float] = {}
 
     def sent(self, sequence: int, target: str, now: float) -> None:
-        """Record an outgoing ping."""
+        """Record an outgoing ping. A repeated one is timed from its first transmission."""
         if len(self._sent) >= _TIMED_MAX:
             self._sent.clear()
-        self._sent[sequence] = (target, now)
+        self._sent.setdefault(sequence, (target, now))
 
     def answered(self, sequence: int, source: str, now: float) -> None:
         """Record an ack, ignoring it unless it comes from the ping's target."""
