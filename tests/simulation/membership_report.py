@@ -2,7 +2,6 @@
 
 Prints one table, a row for each size and condition, in virtual seconds. Everything follows from the seed. All of it
 takes about a quarter of an hour of CPU; rows are measured side by side on as many cores as there are.
-With `--deaths RUNS`, it prints only the time until all nodes know of a death, for that many seeds of each size.
 
 Columns and conditions:
 
@@ -26,7 +25,6 @@ from __future__ import annotations
 import argparse
 import math
 import os
-import statistics
 import time
 from collections.abc import Callable
 from concurrent.futures import ProcessPoolExecutor
@@ -150,26 +148,13 @@ def measure_storm(count: int, name: str, seed: int) -> str:
     )
 
 
-def time_death(count: int, seed: int) -> float:
-    """The time until all nodes of a quiet mesh know of one death."""
-    cluster, nodes = cluster_of(count, seed=seed)
-    cluster.run(cluster.rng.uniform(3, 6))
-    return time_one_death(cluster, nodes[0], within_s=120).all
-
-
 def main() -> None:
     """Print the table."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--sizes", type=int, nargs="+", default=[10, 100, 1000])
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--processes", type=int, default=os.cpu_count())
-    parser.add_argument("--deaths", type=int, metavar="RUNS")
     arguments = parser.parse_args()
-    if arguments.deaths:
-        for size in arguments.sizes:
-            times = [time_death(size, arguments.seed + run) for run in range(arguments.deaths)]
-            print(f"{size} nodes: median {statistics.median(times):.1f} s, {min(times):.1f} to {max(times):.1f} s")
-        return
     started = time.monotonic()
     print(f"LAN profile, seed {arguments.seed}; times are seconds of virtual time, traffic is per node.\n\n{HEAD}")
     with ProcessPoolExecutor(arguments.processes) as pool:
