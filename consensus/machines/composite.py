@@ -45,7 +45,7 @@ from consensus.decode_errors import UNDECODABLE
 from consensus.errors import ConsensusError
 from consensus.machines import api_keys, formats, ledger, promotions, rounds, runs, sessions, variables
 from consensus.machines.run_accounts import RunAccounts, budget_in
-from consensus.machines.values import MAX_NAME_LENGTH, Json, Refusal, RefusedByRule, refuse
+from consensus.machines.values import MAX_NAME_LENGTH, Declaration, Json, Refusal, RefusedByRule, refuse
 from consensus.nested_msgpack import MALFORMED, MAX_NESTING, decode, is_too_deep
 from consensus.raft import client_sessions as clients
 
@@ -207,6 +207,16 @@ def formats_wanted(entries: Iterable[bytes]) -> set[int]:
 def gives_budget(entries: Iterable[bytes]) -> bool:
     """Return whether one of the entries gives a budget to a detached run or a sweep."""
     return any(budget_in(command) for command in _commands_in(entries) if isinstance(command, runs.COMMANDS))
+
+
+def awaits_name(entries: Iterable[bytes]) -> bool:
+    """Return whether one of the entries starts a session that waits for a name."""
+    return any(type(one) is sessions.Start and sessions.AWAITS in one.metadata for one in _commands_in(entries))
+
+
+def registration_for(name: str, session: str, writer: str) -> variables.Register:
+    """Return the command that makes a session the holder of a name."""
+    return variables.Register(Declaration(name, "str", writer, session=session), writer)
 
 
 def _commands_in(entries: Iterable[bytes]) -> Iterator[Command]:
@@ -483,7 +493,7 @@ class Machine:
         for ended in self.sessions.expire(index, self.log_ms):
             self._changes.append(ended)
             self.version = self._next_version(index)
-            self._remove_owned(self.version, ended.id)
+            self._remove_owned(index, self.version, ended.id)
         return Advanced(self.log_ms)
 
     def _next_version(self, index: int) -> int:
@@ -535,6 +545,7 @@ class Machine:
             self._changes.append(change)
             if revoked is not None:
                 self._run_session(index, version + 1, sessions.Stop(revoked))
+                self._pass_on(index, change.name)
                 self._diverged[formats.REVOCATION] = index
         return result
 
@@ -604,14 +615,26 @@ class Machine:
         if change is not None:
             self._changes.append(change)
             if change.what != "started":
-                self._remove_owned(version, change.id)
+                self._remove_owned(index, version, change.id)
         return result
 
-    def _remove_owned(self, version: int, session: str) -> None:
+    def _remove_owned(self, index: int, version: int, session: str) -> None:
         """Remove an ended session's variables, numbering the changes from `version`."""
         removed = self.variables.remove_session(version, self.log_ms, session)
         self._changes += removed
         self.version = max(self.version, version + len(removed) - 1)
+        for change in removed:
+            self._pass_on(index, change.name)
+
+    def _pass_on(self, index: int, name: str) -> None:
+        """Register a name that has become free for the first session that awaits it."""
+        waiter = self.sessions.first_waiter(name)
+        if waiter is None or self.format < formats.SUCCESSION:
+            return
+        command = registration_for(name, waiter.id, waiter.metadata.get(sessions.WRITER, ""))
+        self.version += 1
+        self._run_variable(index, self.version, command)
+        self._diverged[formats.SUCCESSION] = index
 
     def _without_session(self, command: variables.Command) -> Refusal | None:
         """Reject a write through an ended session, and a variable of one, which nothing would ever remove."""

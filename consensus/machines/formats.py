@@ -23,8 +23,8 @@ To add a command type:
 
 Fenced writes (variables.py) are the exception. Every release can decode them, so they are never rejected as too early:
 below FENCING, every replica applies them without their fence. Likewise, below RUN_ACCOUNTS a run command leaves the
-ledger alone, and REVOCATION and HISTORY_TRIMMING change the effect of existing commands. A follower of an earlier
-release applies all of these in the old way, so it then gets a snapshot.
+ledger alone, and REVOCATION, SUCCESSION and HISTORY_TRIMMING change the effect of existing commands. A follower of an
+earlier release applies all of these in the old way, so it then gets a snapshot.
 """
 
 from __future__ import annotations
@@ -68,11 +68,14 @@ RUN_ACCOUNTS = SINCE[runs.ChargeRun]
 #: The format from which a session ends if one of its variables is unregistered, except through that session.
 REVOCATION = 8
 
+#: The format from which an ended session's names pass to the sessions that await them.
+SUCCESSION = 8
+
 #: The format from which old history is dropped to make room for a write.
 HISTORY_TRIMMING = 8
 
 #: The newest format that this release supports.
-NEWEST = max(FENCING, REVOCATION, HISTORY_TRIMMING, *SINCE.values())
+NEWEST = max(FENCING, REVOCATION, SUCCESSION, HISTORY_TRIMMING, *SINCE.values())
 
 
 class RaiseFormat(msgspec.Struct, array_like=True, frozen=True, tag=5):

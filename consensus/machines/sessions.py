@@ -4,6 +4,9 @@ A session lasts until it is stopped or expires. Expiry uses log time (composite.
 same entry regardless of their clocks. That entry also removes the session's variables. Unregistering one of them
 from outside the session stops it too, so that its writes are rejected before another session can take the name.
 
+A session may await a name (AWAITS). The entry that ends the name's owner registers it for the oldest such session, so a
+handover takes one commit, however many wait.
+
 These are unrelated to the client sessions in raft/client_sessions.py, which deduplicate retried commands.
 """
 
@@ -26,6 +29,9 @@ from consensus.machines.values import (
 MAX_SESSIONS = 10_000
 MIN_TTL_MS = 100
 MAX_TTL_MS = 7 * 24 * 3600 * 1000
+#: Metadata keys: the name that a session waits for, and the writer and initial value of that variable.
+AWAITS = "meshnode.awaits"
+WRITER = "meshnode.writer"
 
 
 class Start(msgspec.Struct, array_like=True, frozen=True, tag="start"):
@@ -95,6 +101,7 @@ class Sessions:
 
     def __init__(self) -> None:
         self._by_id: dict[str, Session] = {}
+        self._waiters: dict[str, dict[str, None]] = {}  # session ids by awaited name, oldest first
         self._next_expiry_ms = 0
 
     def __len__(self) -> int:
@@ -106,6 +113,11 @@ class Sessions:
     def get(self, session_id: str) -> Session | None:
         """Return an active session, or None."""
         return self._by_id.get(session_id)
+
+    def first_waiter(self, name: str) -> Session | None:
+        """Return the oldest session that awaits a name, or None."""
+        waiters = self._waiters.get(name)
+        return self._by_id[next(iter(waiters))] if waiters else None
 
     def check(self, command: Command) -> Refusal | None:
         """Return the rejection that the command would get in the current state, or None."""
@@ -133,7 +145,7 @@ class Sessions:
         assert type(command) is Start, "checked above"
         expires_ms = log_ms + command.ttl_ms
         metadata = checked_metadata(command.id, command.metadata)
-        self._by_id[command.id] = Session(command.id, command.owner, command.ttl_ms, index, expires_ms, metadata)
+        self._add(Session(command.id, command.owner, command.ttl_ms, index, expires_ms, metadata))
         self._next_expiry_ms = min(self._next_expiry_ms, expires_ms)
         return Granted(expires_ms), SessionChange(command.id, "started", command.owner, index)
 
@@ -151,8 +163,16 @@ class Sessions:
 
     def restore(self, sessions: list[Session]) -> None:
         """Replace all sessions."""
-        self._by_id = {session.id: session for session in sessions}
+        self._by_id = {}
+        self._waiters = {}
+        for session in sorted(sessions, key=lambda one: one.started):
+            self._add(session)
         self._next_expiry_ms = 0
+
+    def _add(self, session: Session) -> None:
+        self._by_id[session.id] = session
+        if AWAITS in session.metadata:
+            self._waiters.setdefault(session.metadata[AWAITS], {})[session.id] = None
 
     def _check(self, command: Command) -> None:
         known = self._by_id.get(command.id)
@@ -180,4 +200,9 @@ class Sessions:
 
     def _end(self, index: int, session: Session, what: Literal["stopped", "expired"]) -> SessionChange:
         del self._by_id[session.id]
+        name = session.metadata.get(AWAITS)
+        if name is not None:
+            del self._waiters[name][session.id]
+            if not self._waiters[name]:
+                del self._waiters[name]
         return SessionChange(session.id, what, session.owner, index)

@@ -1,8 +1,9 @@
 """`async with node.hold(name) as session`: waits until a session of this node is the name's only holder.
 
-The name is a variable of the holder's session. A waiter opens its session in advance, sleeps until its local copy
-loses the variable, and then registers it. One registration wins, and its version is the holder's fencing token.
-The waiters of one node take turns, so a handover costs at most one write for each node.
+The name is a variable of the holder's session, and its version is the holder's fencing token. A waiter opens its
+session in advance, and sleeps until the variable is removed. The state machine has then passed it to the first waiter.
+Below `formats.SUCCESSION`, the waiters race to register it instead. The waiters of one node take turns, so each node
+renews one session for a name.
 """
 
 from __future__ import annotations
@@ -11,9 +12,9 @@ import asyncio
 import contextlib
 from types import TracebackType
 
-from consensus.machines.composite import Result
-from consensus.machines.values import Declaration
-from consensus.machines.variables import Command, Register, Unregister, Written
+from consensus.machines.composite import Result, registration_for
+from consensus.machines.sessions import AWAITS, WRITER
+from consensus.machines.variables import Command, Unregister
 from meshnode.core.cleanup import uninterrupted
 from meshnode.errors import (
     AppError,
@@ -35,12 +36,13 @@ class HolderSession(Session):
     """The session that holds `name`. Its `token` is greater than that of every earlier holder."""
 
     def __init__(self, sessions: Sessions, name: str, ttl_s: float) -> None:
-        super().__init__(sessions, sessions.state, sessions.variables_of(lambda: self), ttl_s, {})
+        metadata = {AWAITS: name, WRITER: sessions.writer}
+        super().__init__(sessions, sessions.state, sessions.variables_of(lambda: self), ttl_s, metadata)
         self.name = name
         self.token = 0
 
     async def _acquire(self, *, may_wait: bool) -> None:
-        """Start the session and register the name. Raises a write's errors, or TimeoutError if it may not wait."""
+        """Start the session and wait for the name. Raises a write's errors, or TimeoutError if it may not wait."""
         await self.start()
         removed = asyncio.Event()
         self._sessions.removals.add(self.name, removed.set)
@@ -50,6 +52,9 @@ class HolderSession(Session):
                     known = self._state.machine.variables.get(self.name)
                     if known is None:
                         await self._try_register()
+                    elif known.declaration.session == self._id:
+                        self.token = known.version
+                        self._track(self.name, known.version)
                     elif known.declaration.session is None:
                         raise InvalidInput(
                             f"{self.name} is a variable of no session; unregister it, or hold another name"
@@ -67,18 +72,15 @@ class HolderSession(Session):
         self._live_id()
 
     async def _try_register(self) -> None:
-        """Register the name and set the token, or else bring the local copy up to date."""
-        writer = self._sessions.writer
-        command = Register(Declaration(self.name, "str", writer, session=self._id), writer)
+        """Try to register the name, and wait until the local copy shows the outcome and all earlier writes."""
         try:
-            result = await self._propose(command, WRITE_TIMEOUT_S)
+            await self._propose(registration_for(self.name, self._id, self._sessions.writer), WRITE_TIMEOUT_S)
         except InvalidInput as error:
             if error.reason != Reason.CONFLICT:
                 raise
             await self._state.barrier("linearizable")
         else:
-            assert isinstance(result, Written)
-            self.token = result.version
+            await self._state.reach(self._state.written_index)
 
     async def _propose(self, command: Command, timeout_s: float) -> Result:
         if isinstance(command, Unregister) and command.name == self.name and self.alive:
@@ -161,7 +163,7 @@ class Hold:
             self.abandon()
             turn.release()
             raise
-        # Only after the release, so that the waiters of other nodes get a head start.
+        # Only after the release, so that the waiters of other nodes come first.
         assert self._session._renewing is not None
         self._session._renewing.add_done_callback(lambda _: turn.release())
 

@@ -232,14 +232,18 @@ class Session:
     async def _register(self, command: Register, timeout_s: float) -> Result:
         name = command.declaration.name
         if name not in self._names:
-            self._names[name] = math.inf
-            self._sessions.removals.add(name, self._on_removal)
+            self._track(name, math.inf)
         result = await self._propose_fenced(command, timeout_s)
         assert isinstance(result, Written)
         if name in self._names:  # unless another task has unregistered it meanwhile
             self._names[name] = result.version
             self._end_if_lost(name)
         return result
+
+    def _track(self, name: str, version: float) -> None:
+        if name not in self._names:
+            self._sessions.removals.add(name, self._on_removal)
+        self._names[name] = version
 
     def _forget(self, name: str) -> None:
         if self._names.pop(name, None) is not None:

@@ -22,6 +22,7 @@ from consensus.machines import formats, runs
 from consensus.machines.composite import (
     Change,
     Machine,
+    awaits_name,
     encode_advance,
     formats_wanted,
     gives_budget,
@@ -251,6 +252,8 @@ class Replica:
         # Budgets also work in earlier formats, in which a member of an earlier release needs no extra snapshots.
         if wanted and gives_budget(entries) and self.common_format() >= formats.RUN_ACCOUNTS:
             wanted.add(formats.RUN_ACCOUNTS)
+        if wanted and awaits_name(entries) and self.common_format() >= formats.SUCCESSION:  # likewise
+            wanted.add(formats.SUCCESSION)
         state = self.core.state
         is_behind = state.leadership is not None and state.applied_index < state.leadership.first_index
         if wanted and self.machine.may_revoke(entries, is_behind=is_behind):

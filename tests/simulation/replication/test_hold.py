@@ -8,6 +8,7 @@ import pytest
 
 from consensus.machines import formats
 from consensus.machines.composite import Machine
+from consensus.machines.sessions import Stop
 from consensus.machines.variables import Register
 from meshnode.errors import Closed, InvalidInput, MeshTimeout, OutcomeUnknown, SessionEnded
 from meshnode.state.hold import Hold
@@ -55,6 +56,46 @@ async def test_many_waiters_take_turns_at_a_cost_per_node(world, leader, followe
     assert tokens == sorted(set(tokens))
     assert leader.state.machine.index < len(tokens) * (len(nodes) + 5)
     assert not any(sessions.opened or sessions.turns or sessions.state.machine.is_watched for sessions in nodes)
+
+
+@pytest.mark.parametrize("end", ["release", "expiry", "unregister"])
+@scenario
+async def test_a_name_passes_to_its_waiters_in_order(world, leader, follower, end):
+    order = []
+
+    async def work(node):
+        async with hold(node):
+            order.append(node.variables.peek("holder"))
+
+    first = await hold(follower, ttl_s=3).acquire()
+    waiters = [node for node in reversed(world.nodes.living) if node is not follower]
+    async with asyncio.TaskGroup() as group:
+        for node in waiters:
+            group.create_task(work(node))
+            await asyncio.sleep(0.5)
+        restored = Machine()
+        restored.restore(leader.state.machine.snapshot())
+        restored.sessions.apply(0, 0, Stop(first._id))
+        assert restored.sessions.first_waiter("holder").owner == waiters[0].name
+        if end == "expiry":
+            world.nodes.cut.add(follower.name)
+        else:
+            await (first.stop() if end == "release" else leader.variables.unregister("holder"))
+    assert order == [node.name for node in waiters]
+
+
+@pytest.mark.parametrize(("state_format", "within_s"), [(formats.FENCING, 0.1), (formats.SUCCESSION, 3.5)])
+@scenario
+async def test_a_dead_waiter_delays_the_next_by_its_ttl_at_most(world, leader, follower, state_format, within_s):
+    leader.state._replica.supported_format = lambda: state_format
+    async with hold(leader) as first:
+        dead = asyncio.create_task(hold(follower, ttl_s=3).acquire())
+        await asyncio.sleep(1)
+        waiter = asyncio.create_task(hold(leader).acquire())
+        await asyncio.sleep(1)
+        world.nodes.cut.add(follower.name)
+    assert (await asyncio.wait_for(waiter, within_s)).token > first.token
+    dead.cancel()
 
 
 @pytest.mark.parametrize("timeout_s", [0, 2])
