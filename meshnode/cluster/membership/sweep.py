@@ -35,7 +35,7 @@ _FANOUT = 4  # members added for each one that does not respond
 _FANOUT_WITH_WITNESS = 12
 _BATCH_MAX = 64  # members added per round
 _SILENT_ROUNDS_MIN = 4  # before a member is probed
-_SILENT_PER_LATE = 3  # a mass failure has more than this many silent members for each slow or lossy one
+_SILENT_MIN = 3  # silent members in a mass failure; as many more for each slow or lossy one
 _PROBE_ROUNDS = 6  # further rounds in which a witness can confirm the failure
 _RESTART_ROUNDS = 5  # until a new failure starts the sweep over
 _COOLDOWN_ROUNDS = 15  # the same, after a sweep that was inconclusive
@@ -137,8 +137,9 @@ class Sweep:
         return self._health.slowness == 1 and self._slow <= tolerated and self._lossy <= 1 + tolerated
 
     def _run_round(self) -> None:
-        silent = sum(pending.rounds >= 2 for pending in self._pending.values())
-        self._is_mass_failure = bool(self._witnesses) and silent > max(1, _SILENT_PER_LATE * (self._lossy + self._slow))
+        silent = sum(pending.rounds + 1 >= _SILENT_ROUNDS_MIN for pending in self._pending.values())
+        needed = _SILENT_MIN * (1 + self._lossy + self._slow)
+        self._is_mass_failure = bool(self._witnesses) and silent >= needed
         for node_id, pending in list(self._pending.items()):
             if not self._follow_up(pending):
                 del self._pending[node_id]
@@ -169,6 +170,8 @@ class Sweep:
             self._allowance += _FANOUT_WITH_WITNESS if self._witnesses else _FANOUT
         if self._view.is_confirmed_suspect(member):
             self._send_ping(pending)
+            if self._lossy:
+                self._probe(member)  # nobody else may notify it, so use every path
             return True
         if not self._is_reliable():
             return False
