@@ -11,7 +11,7 @@ import threading
 from meshnode.errors import ConfigError
 
 _REMEDIES = {
-    "gevent": "use threads (gunicorn -k gthread), or patch with patch_all(thread=False, queue=False)",
+    "gevent": "with gunicorn, use -k gthread; in your own script, patch_all(thread=False, queue=False)",
     "eventlet": "use threads (gunicorn -k gthread)",
 }
 

@@ -26,6 +26,14 @@ with meshnode.connect(app=app, seeds=()) as mesh:
     os.wait()
     print(model.get())
 """
+EXITING = """
+import os, sys, meshnode
+with meshnode.connect(role="node") as server:
+    with meshnode.connect(server.me.address.replace("127.0.0.1", "localhost"), outbound_only=True):
+        if not os.fork():
+            sys.exit(0)
+        print(os.wait()[1])
+"""
 PATCHED = """
 from gevent import monkey
 monkey.patch_all({options})
@@ -53,6 +61,10 @@ def test_a_forked_worker_is_told_once_and_the_remedy_works(tmp_path):
     done = run(FORKING, tmp_path)
     assert done.stdout.split() == ["large", "large", "small", "small"]
     assert done.stderr.count("connect after the fork") == 1
+
+
+def test_a_child_of_a_relayed_client_exits_cleanly(tmp_path):
+    assert run(EXITING, tmp_path).stdout == "0\n"
 
 
 @pytest.mark.parametrize(
