@@ -238,7 +238,8 @@ class AddressMonitor:
         try:
             await vacate(VACATE_S)  # relays forward to each other by gossip, so its members are cut off too
             if not self._relay.attached():
-                await self._become_outbound_only(endpoint, self._silence(endpoint))
+                reason = f"{self._dial_back.gossip} gossip between {self.direct.address} and {endpoint} is blocked"
+                await self._become_outbound_only(endpoint, reason)
                 self._has_lost_gossip = True
         finally:
             self._relay.is_available = True

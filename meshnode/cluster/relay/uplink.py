@@ -64,6 +64,7 @@ class Uplink:
         self._maintaining: asyncio.Task[None] | None = None
         self._tunnels: set[asyncio.Task[None]] = set()
         self.handle = handle_for(self._secret)
+        self.on_replaced: Callable[[], None] = lambda: None  # another relay has taken the place of a lost one
         self.endpoint = ""
         self.relay = ""  # the relay's node id, while there is a session
         self.problem = ""  # why there is no session
@@ -226,10 +227,12 @@ class Uplink:
 
     async def _maintain(self, session: Session | None) -> None:
         loop, backoff_s = asyncio.get_running_loop(), 0.0
+        lost_relay = ""
         while True:
             if session is not None:
                 opened_at = loop.time()
                 await session.run()
+                lost_relay = self.relay
                 self._drop_session()
                 self.problem = f"the connection to TCP {self.endpoint} was lost"
                 log.warning("lost the relay; reconnecting", relay=self.endpoint)
@@ -244,6 +247,8 @@ class Uplink:
             else:
                 log.info("connected to a relay", relay=self.endpoint)
                 self._attached(Route(self.relay, self.handle))
+                if self.relay != lost_relay:
+                    self.on_replaced()
 
     def _on_dial(self, token: bytes, channel: ChannelName) -> None:
         task = asyncio.create_task(self._supply_connection(token, channel))

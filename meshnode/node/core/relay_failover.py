@@ -1,11 +1,10 @@
 """Moves an outbound-only member off a silent relay, well before its connections time out.
 
 A missed heartbeat alone may be due to a slow link, so the member moves only if another relay responds and its own then
-still does not. A move breaks the calls in flight, which would survive a short stall. So two of these must hold:
+still does not. A move breaks the calls in flight, which would survive a short stall. So it also needs one of these:
 
-- The relay's host accepts no connection; otherwise only its process has stalled.
 - A write or a read is waiting for the leader, such as the renewal of a session.
-- No call is in flight.
+- No call is in flight, and the relay's host accepts no connection, so that more than its process has stalled.
 """
 
 from __future__ import annotations
@@ -30,15 +29,24 @@ async def leave_silent_relays(
     network: RelayNetwork, membership: Membership, channels: Channels, awaits_leader: Callable[[], bool]
 ) -> None:
     """Replace the relay whenever it goes silent. Runs until cancelled."""
+
+    def reset_links() -> None:
+        for peer in channels.reset_links("its relay went silent"):
+            membership.announce_to(peer)  # so that it closes the links that it has dialed
+
+    network.uplink.on_replaced = reset_links  # a frozen relay's host keeps the tunnels open
     while True:
         await network.uplink.wait_overdue()
         is_urgent = awaits_leader()
-        is_idle = not _has_calls(channels)
-        if is_urgent or is_idle:
+        if is_urgent or not _has_calls(channels):
             with suppress(OSError):
-                endpoint = await network.uplink.find_replacement(if_stalled=is_urgent and is_idle)
+                endpoint = await network.uplink.find_replacement(if_stalled=is_urgent)
                 if endpoint is not None:
-                    await _move(network, membership, channels, endpoint)
+                    log.warning(
+                        "the relay does not respond; moving to another", was=network.uplink.endpoint, relay=endpoint
+                    )
+                    await network.monitor.change_relay(endpoint)
+                    reset_links()
         await asyncio.sleep(RETRY_S)
 
 
@@ -46,10 +54,3 @@ def _has_calls(channels: Channels) -> bool:
     inference = channels["inference"]
     peers = filter(inference.is_linked, channels.peers())
     return any(is_work(command) for peer in peers for command in inference.in_flight_with(peer))
-
-
-async def _move(network: RelayNetwork, membership: Membership, channels: Channels, endpoint: str) -> None:
-    log.warning("the relay does not respond; moving to another", was=network.uplink.endpoint, relay=endpoint)
-    await network.monitor.change_relay(endpoint)
-    for peer in channels.reset_links("its relay went silent"):
-        membership.announce_to(peer)  # so that it closes the links that it has dialed
