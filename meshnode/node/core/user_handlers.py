@@ -87,7 +87,7 @@ class UserHandlers:
             context = Context(incoming.peer, incoming.deadline, incoming.context, incoming.channel, self.node)
             if incoming.channel == "coordination":
                 return self._coordinate(handler, incoming, context, after)
-            if after and self.caller_writes.are_missing(after):
+            if after and not self.caller_writes.accept(after):
                 return self._run(handler, incoming, context, after=after)
             if is_async or self._time_slice.is_spent():
                 return self._run(handler, incoming, context)

@@ -19,6 +19,7 @@ async def get(_, context):
 HANDLERS = {
     "peek": lambda _, context: context.node.variables.peek("n", None),
     "get": get,
+    "forward": lambda peer, context: context.node.call(peer, "peek"),
     "trace": lambda _, context: context.trace,
     "note": lambda number, context: context.node.started.append(number),
 }
@@ -67,6 +68,13 @@ async def test_a_handler_sees_its_callers_last_write(members):
     await members[0].variables.unregister("n")
     assert await members[0].call(members[-1].name, "peek") is None
     assert await members[0].call(members[1].name, "trace") is None
+
+
+async def test_a_second_hop_sees_it_too(members):
+    leader, *others, client = members
+    for number, last in enumerate(others * 5, 1):
+        await client.variables.set("n", number)
+        assert await client.call(leader.name, "forward", last.name) == number
 
 
 async def test_coordination_calls_start_in_order_behind_one_that_waits(members, monkeypatch):
