@@ -11,13 +11,14 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from types import TracebackType
+from typing import SupportsFloat
 
 from consensus.machines.composite import Result, registration_for
 from consensus.machines.sessions import AWAITS, WRITER
+from consensus.machines.values import MAX_NAME_LENGTH
 from consensus.machines.variables import Command, Unregister
 from meshnode.core.cleanup import uninterrupted
 from meshnode.errors import (
-    AppError,
     Closed,
     InvalidInput,
     MeshTimeout,
@@ -28,7 +29,6 @@ from meshnode.errors import (
 )
 from meshnode.recovery import Reason
 from meshnode.state.sessions import RETRY_S, Session, Sessions
-from meshnode.state.variable_declarations import declare
 from meshnode.state.variables import WRITE_TIMEOUT_S
 
 
@@ -82,6 +82,10 @@ class HolderSession(Session):
         else:
             await self._state.reach(self._state.written_index)
 
+    def _report_loss(self, **fields: str) -> None:
+        if self.token:  # a waiter just opens another session
+            super()._report_loss(name=self.name, **fields)
+
     async def _propose(self, command: Command, timeout_s: float) -> Result:
         if isinstance(command, Unregister) and command.name == self.name and self.alive:
             raise InvalidInput(f"{self.name} is held by this session; leave the `hold` block to release it")
@@ -92,12 +96,12 @@ class Hold:
     """A single-use asynchronous context manager; see `CoreNode.hold`."""
 
     def __init__(self, sessions: Sessions, name: str, ttl_s: float, timeout_s: float | None) -> None:
-        try:
-            declare(name, str, "")
-        except AppError as error:
-            raise InvalidInput(str(error)) from None
-        if timeout_s is not None and not timeout_s >= 0:
-            raise InvalidInput(f"timeout_s must be at least 0, or None to wait indefinitely, not {timeout_s}")
+        if not isinstance(name, str) or not 0 < len(name) <= MAX_NAME_LENGTH:
+            raise InvalidInput(
+                f"the name to hold must be a string of 1 to {MAX_NAME_LENGTH} characters, not {name!r:.50}"
+            )
+        if timeout_s is not None and not (isinstance(timeout_s, SupportsFloat) and float(timeout_s) >= 0):
+            raise InvalidInput(f"timeout_s must be at least 0, or None to wait indefinitely, not {timeout_s!r}")
         self._sessions = sessions
         self._name = name
         self._ttl_s = ttl_s
@@ -169,5 +173,8 @@ class Hold:
 
     def _timeout_error(self) -> MeshTimeout:
         holder = self._session.variables._holder(self._name)
-        reason = self._sessions.state.freshness.outage or (f"{holder} holds it" if holder else "it was not granted yet")
+        if self._sessions.state.freshness.outage or not holder:
+            reason = "no leader has granted it (see `meshnode status`)"
+        else:
+            reason = f"{holder} holds it"
         return MeshTimeout(f"cannot hold {self._name} within {self._timeout_s:g} s: {reason}; retry, or wait longer")

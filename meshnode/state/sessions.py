@@ -30,7 +30,7 @@ import secrets
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack
 from types import TracebackType
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, SupportsFloat
 from weakref import WeakValueDictionary
 
 import structlog
@@ -38,7 +38,7 @@ from msgspec.structs import replace
 
 from consensus.machines import formats
 from consensus.machines.composite import Result
-from consensus.machines.sessions import Renew, Start, Stop
+from consensus.machines.sessions import MAX_TTL_MS, MIN_TTL_MS, Renew, Start, Stop
 from consensus.machines.sessions import Sessions as SessionTable
 from consensus.machines.variables import Command, Register, Unregister, Written, fenced
 from meshnode.core.cleanup import uninterrupted
@@ -160,6 +160,9 @@ class Session:
         if self._started:
             raise InvalidInput("a session can be started only once; create a new one")
         self._started = True
+        if not isinstance(self._ttl_s, SupportsFloat) or not MIN_TTL_MS <= float(self._ttl_s) * 1000 <= MAX_TTL_MS:
+            limits = f"{MIN_TTL_MS / 1000:g} to {MAX_TTL_MS / 1000:g} seconds"
+            raise InvalidInput(f"ttl_s: the time to live must be {limits}, not {self._ttl_s!r}")
         begin = Start(self._id, self._sessions.owner, int(self._ttl_s * 1000), dict(self._metadata))
         self._state.follow()
         if (refusal := SessionTable().check(begin)) is not None:  # only the arguments: the local copy may lag
@@ -297,14 +300,17 @@ class Session:
                             await self._renew()
                     self._lifetime.close()
                     if not self._has_resigned:
-                        cause = "could not be renewed in time" if self._left_s <= 0 else "was revoked"
-                        log.warning(f"a session has ended because it {cause}", session=self.key)
+                        self._report_loss()
                     await self._release()
         finally:
             self._lifetime.close()
             self._sessions.opened.discard(self)
             for name in list(self._names):
                 self._forget(name)
+
+    def _report_loss(self, **fields: str) -> None:
+        cause = "could not be renewed in time" if self._left_s <= 0 else "was revoked"
+        log.warning(f"a session has ended because it {cause}", session=self.key, **fields)
 
     async def _renew(self) -> None:
         """Renew the session while it is alive. Raises SessionEnded or Closed."""

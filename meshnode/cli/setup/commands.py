@@ -363,7 +363,10 @@ def _report(
     is_client = values["role"] == "client"
     accepts_apps = values["accept_apps"] is not None and not is_client
     models = sorted({one["model"] for one in get(node, "/models") if one["node_id"] == node.node_id})
-    if any("cannot_relay" in part for part in get(node, "/health")["components"].values()):
+    health = get(node, "/health")["components"]
+    if "name" in health:
+        print_status(f"warning: {health['name']['problem']}")
+    if any("cannot_relay" in part for part in health.values()):
         port = split_address(node.gossip or "")[1]
         problem = f"another program uses TCP port {port}, so no machine can join through this one"
         print_status(f"warning: {problem}; {free_base_port(port)}")

@@ -247,10 +247,12 @@ def unregister(name: str, node: MeshConnection, as_json: bool) -> None:
     If a session holds it, that session ends.
     """
     # The API ignores an unknown name, but on the command line it is probably a typo.
-    if not http_client.get(node, f"/variables/{_quoted(name)}?consistency=linearizable")["version"]:
+    known = http_client.get(node, f"/variables/{_quoted(name)}?consistency=linearizable")
+    if not known["version"]:
         raise InvalidInput(f"variable {name!r} is declared by the app and not registered; there is nothing to remove")
     done = _post(node, name, {"op": "unregister"})
-    print_json(done) if as_json else print_status(f"{name} is removed")
+    ended = f", which ends the session of {known['holder']}" if "holder" in known else ""
+    print_json(done) if as_json else print_status(f"{name} is removed{ended}")
 
 
 @variables.command()
@@ -316,6 +318,8 @@ def _line(change: dict[str, Any]) -> str:
     if not change.get("missed"):  # older nodes omit this field
         return line
     first, last = change["missed"]
+    if last >= change["version"]:
+        return f"{line}  (catching up on versions {first} to {last})"
     return f"{line}  (missed earlier changes, versions {first} to {last})"
 
 

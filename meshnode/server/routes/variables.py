@@ -63,7 +63,8 @@ async def get_variable(request: Request) -> Response:
     value = await node.variables.get(name, consistency=cast("Consistency", consistency))
     known = next((each for each in node.variables.describe() if each["name"] == name), None)
     stale = {} if node.variables.freshness == "current" else {"stale": True}
-    return json_response({"name": name, "value": value, "version": known["version"] if known else 0, **stale})
+    holder = {"holder": known["holder"]} if known and known["holder"] else {}
+    return json_response({"name": name, "value": value, "version": known["version"] if known else 0, **holder, **stale})
 
 
 async def get_history(request: Request) -> Response:

@@ -76,3 +76,4 @@ async def test_the_list_names_the_holder(meshnode: CommandLine, node: StandIn) -
     await node.variables.state.propose(Register(Declaration("scheduler", "int", 0, session="s"), "worker-7"))
     assert re.search(r"scheduler .* worker-7", (await meshnode.run("vars", "list")).out)
     assert [one["holder"] for one in (await meshnode.run("vars", "list", "--json")).json] == [None, "worker-7"]
+    assert "ends the session of worker-7" in (await meshnode.run("vars", "unregister", "scheduler")).err

@@ -190,9 +190,10 @@ async def test_an_error_of_the_block_passes_and_releases_the_name(world, leader,
 
 @scenario
 async def test_mistakes_are_reported_instead_of_waited_out(world, leader, follower):
-    for mistake in ({"name": "cursor"}, {"name": "no name"}, {"ttl_s": 0}, {"timeout_s": -1}):
-        with pytest.raises(InvalidInput):
-            await hold(follower, **mistake).acquire()
+    for argument, values in {"name": ("cursor", "no name", 5), "ttl_s": (0, None), "timeout_s": (-1, "1")}.items():
+        for value in values:
+            with pytest.raises(InvalidInput, match=argument):
+                await hold(follower, **{argument: value}).acquire()
     async with hold(follower) as session:
         with pytest.raises(InvalidInput, match="leave the `hold` block"):
             await session.variables.unregister("holder")
