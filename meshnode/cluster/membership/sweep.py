@@ -82,6 +82,8 @@ class Sweep:
         """Start or widen the sweep."""
         if target.record.node_id in self._pending:
             return
+        if self._remaining and self.take_over(target):
+            return  # starting over would skip some members of a large mesh
         rounds = _RESTART_ROUNDS if self._witnesses and self._is_reliable() else _COOLDOWN_ROUNDS
         if self._began is None or self._timers.now - self._began >= rounds * self._settings.probe_interval_ticks:
             self._began = self._timers.now
@@ -101,7 +103,6 @@ class Sweep:
         if not (self._is_running and self._is_mass_failure and self._is_reliable()):
             return False
         self._remaining.append(member)
-        self._allowance += 1
         return True
 
     def on_ack(self, ack: Ack) -> None:
@@ -150,6 +151,8 @@ class Sweep:
             self._timers.after(self._settings.probe_interval_ticks, self._run_round)
 
     def _add_batch(self) -> None:
+        if self._is_mass_failure:
+            self._allowance = len(self._remaining)
         limit = len(self._pending) + min(self._allowance, _BATCH_MAX)
         while self._remaining and len(self._pending) < limit:
             member = self._remaining.pop()
