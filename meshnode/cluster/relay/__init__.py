@@ -19,6 +19,7 @@ datagram (`server`). Datagrams and CURVE connections stay encrypted and authenti
 traffic, but it cannot read a channel or forge its sender. It connects only to the advertised addresses of members.
 
 Stopping. A relay asks its members to move, or to finish their work, before it closes (`node.relay_handover`).
+A member leaves a silent relay by itself (`node.relay_failover`).
 
 Limits. The relay buffers 64 KiB per tunnel and direction, and stops reading when the receiver is slow. It drops
 datagrams for a session that is not being read.
