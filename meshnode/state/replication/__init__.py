@@ -9,6 +9,7 @@
     replica_status      detects that this replica was replaced while offline
     change_feed         serves committed entries to nodes without a log; `feed_follower` consumes them
     write_submission    sends writes to the leader, with batching and retries
+    leader_check        looks for a new leader while requests get no response
     linearizable_reads  read barriers
     messages            wire messages
 
@@ -32,4 +33,6 @@ request, a proposal, a message per follower, an fsync and a response. Plain Sets
                 with the next entries, or alone after 2 ms.
     others      Follow a replica's feed, in parts 3 ms apart under load. They apply their own writes from the
                 responses, so the feed omits those.
+
+None of these delays applies to an entry that a reader is waiting for.
 """
