@@ -27,6 +27,11 @@ def test_most_of_100_nodes_die_together(seed):
     assert time_deaths(100, lost, seed) < 3 * ONE_DEATH_S[100]
 
 
+@pytest.mark.parametrize("seed", [509, 1103])
+def test_the_only_witness_counts_although_it_first_acknowledges_another_ping(seed):
+    assert time_deaths(25, 23, seed) < 3 * ONE_DEATH_S[25]
+
+
 def test_many_deaths_are_detected_despite_some_loss():
     assert time_deaths(25, 20, seed=1, loss=0.05) < 3 * ONE_DEATH_S[25]
 

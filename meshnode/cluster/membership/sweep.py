@@ -45,6 +45,7 @@ class _Pending(msgspec.Struct):
     member: MemberEntry
     pings: dict[int, int] = {}  # sequence number -> tick
     rounds: int = 0
+    has_responded: bool = False  # to another ping; until the next round, it can still become a witness
 
 
 class Sweep:
@@ -107,9 +108,13 @@ class Sweep:
 
     def on_ack(self, ack: Ack) -> None:
         """Note a member's response to any ping."""
-        pending = self._pending.pop(ack.source, None)
-        if pending is None or ack.sequence not in pending.pings:
+        pending = self._pending.get(ack.source)
+        if pending is None:
             return
+        if ack.sequence not in pending.pings:
+            pending.has_responded = True
+            return
+        del self._pending[ack.source]
         if self._timers.now - pending.pings[ack.sequence] > self._settings.probe_timeout_ticks:
             self.on_late_ack()
             return
@@ -138,6 +143,7 @@ class Sweep:
         return self._health.slowness == 1 and self._slow <= tolerated and self._lossy <= 1 + tolerated
 
     def _run_round(self) -> None:
+        self._pending = {node_id: one for node_id, one in self._pending.items() if not one.has_responded}
         silent = sum(pending.rounds + 1 >= _SILENT_ROUNDS_MIN for pending in self._pending.values())
         needed = _SILENT_MIN * (1 + self._lossy + self._slow)
         self._is_mass_failure = bool(self._witnesses) and silent >= needed
