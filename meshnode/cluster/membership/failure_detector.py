@@ -367,8 +367,8 @@ class Prober:
             claims = list(self._view.claims_against(probe.target))
             ping = Ping(sequence, target.node_id, me.record.node_id, me.load, claims)
             self._out.append(SendReliable(target.node_id, ping))
-            if probe.doubts or probe.for_sweep:  # one more datagram is cheaper than a false suspicion
-                self._out.append(Send(target.address, ping, target.node_id))
+            # One more datagram is cheaper than a false suspicion.
+            self._out.append(Send(target.address, ping, target.node_id))
 
     def _on_timeout(self, sequence: int) -> None:
         probe = self._probes[sequence]
