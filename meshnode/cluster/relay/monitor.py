@@ -9,13 +9,13 @@ from __future__ import annotations
 
 import asyncio
 import math
-import random
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
 import structlog
 
+from channels.rng import chance
 from channels.transport import CHANNEL_NAMES, ChannelName
 from meshnode.cluster.membership.join import Refused, read_answer
 from meshnode.cluster.membership.network import SeedContact
@@ -201,7 +201,7 @@ class AddressMonitor:
         """Move to a relay when gossip is blocked. `vacate(timeout_s)` asks this node's own members to move."""
         delay_s = POLL_S
         while True:
-            await asyncio.sleep(delay_s * random.uniform(0.5, 1.0))  # blocked nodes must not choose each other forever
+            await asyncio.sleep(delay_s * chance.uniform(0.5, 1.0))  # blocked nodes must not choose each other forever
             if not self._is_gossip_blocked():
                 self.gossip_problem = ""
                 delay_s = POLL_S
@@ -309,7 +309,7 @@ class AddressMonitor:
             if member.state == state and member.role == "node" and not member.outbound_only
             if member.address != self.direct.address and not _is_own(member.address)
         ]
-        random.shuffle(addresses)
+        chance.shuffle(addresses)
         return addresses
 
     # Shared steps.

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import random
 import secrets
 import socket
 from collections.abc import Callable, Mapping, Sequence
@@ -11,6 +10,7 @@ from contextlib import suppress
 
 import structlog
 
+from channels.rng import chance
 from channels.transport import ChannelName
 from channels.tunnel import splice
 from meshnode.cluster.membership.join import Refused, read_answer
@@ -182,7 +182,7 @@ class Uplink:
             for member in self._membership.members()
             if member.role == "node" and not member.outbound_only and member.node_id != me
         ]
-        random.shuffle(members)
+        chance.shuffle(members)
         members.sort(key=lambda member: (member.state != "alive", member.battery or member.batch_job))
         preferred = [*filter(None, [self.endpoint]), *self._seeds]
         return list(dict.fromkeys([*preferred, *(member.address for member in members[:MAX_CANDIDATES])]))
@@ -238,7 +238,7 @@ class Uplink:
                 log.warning("lost the relay; reconnecting", relay=self.endpoint)
                 if loop.time() - opened_at > BACKOFF_MAX_S:
                     backoff_s = 0.0
-            await asyncio.sleep(backoff_s * random.uniform(0.5, 1.0))
+            await asyncio.sleep(backoff_s * chance.uniform(0.5, 1.0))
             backoff_s = backoff_delay(backoff_s, BACKOFF_MAX_S, minimum=BACKOFF_S)
             try:
                 session = await self._open_session(await self.find_relay())
