@@ -389,10 +389,13 @@ class Prober:
         if not probe.alone and not probe.doubts:  # repeated failures of one member count once
             self._health.record_failure(max(0, probe.helpers - probe.nacks) if probe.helpers else 1)
         doubts = probe.doubts
-        if not probe.alone and probe.target.state == "alive" and doubts < max_reprobes:
+        may_reprobe = doubts < max_reprobes or (not doubts and self._sweep.has_seen_loss)  # even in a small mesh
+        if not probe.alone and probe.target.state == "alive" and may_reprobe:
             self.probe(probe.target, doubts=doubts + 1)
             return
-        self._view.accuse(probe.target, probe.incarnation, doubts * self._settings.probe_interval_ticks)
+        self._view.accuse(
+            probe.target, probe.incarnation, min(doubts, max_reprobes) * self._settings.probe_interval_ticks
+        )
 
     def _end(self, sequence: int, probe: _Probe) -> None:
         del self._probes[sequence]

@@ -39,6 +39,7 @@ _SILENT_MIN = 3  # silent members in a mass failure; as many more for each slow 
 _PROBE_ROUNDS = 6  # further rounds in which a witness can confirm the failure
 _RESTART_ROUNDS = 5  # until a new failure starts the sweep over
 _COOLDOWN_ROUNDS = 15  # the same, after a sweep that was inconclusive
+_LOSS_MEMORY_ROUNDS = 60
 
 
 class _Pending(msgspec.Struct):
@@ -75,9 +76,15 @@ class Sweep:
         self._pending: dict[str, _Pending] = {}
         self._witnesses: list[MemberEntry] = []
         self._lossy = 0  # witnesses that missed a ping
+        self._lossy_until = 0
         self._slow = 0  # responses that came late
         self._is_running = False
         self._is_mass_failure = False
+
+    @property
+    def has_seen_loss(self) -> bool:
+        """Whether a live member has recently missed a sweep's ping."""
+        return self._timers.now < self._lossy_until
 
     def on_failed_probe(self, target: MemberEntry) -> None:
         """Start or widen the sweep."""
@@ -123,6 +130,7 @@ class Sweep:
         self._witnesses.append(pending.member)
         if len(pending.pings) > 1:
             self._lossy += 1
+            self._lossy_until = self._timers.now + _LOSS_MEMORY_ROUNDS * self._settings.probe_interval_ticks
 
     def on_late_ack(self) -> None:
         """Note a sign of overload."""
