@@ -119,7 +119,22 @@ class Uplink:
 
     async def find_relay(self, candidates: list[str] | None = None) -> str:
         """Return the endpoint of the first member that would accept a session. Raises OSError."""
-        return await self._first_accepting(self._candidates() if candidates is None else candidates)
+        if candidates is None:
+            candidates = self._candidates()
+        reasons: dict[str, str] = {}
+
+        async def attempt(endpoint: str) -> str | None:
+            try:
+                await self._probe(endpoint)
+            except OSError as error:
+                reasons[endpoint] = protocol.describe_failure(error)
+                return None
+            return endpoint
+
+        found = await first_result(candidates, attempt, stagger_s=STAGGER_S)
+        if found is None:
+            raise ConnectionError("; ".join(f"TCP {one}: {reasons[one]}" for one in candidates) or "no member is known")
+        return found
 
     async def wait_overdue(self) -> None:
         """Wait until this node has a relay that has missed a heartbeat."""
@@ -139,7 +154,7 @@ class Uplink:
         began = clock()
         record = self._membership.record(self.relay)
         current = {self.endpoint, record.address if record is not None else ""}
-        endpoint = await self._first_accepting([one for one in self._candidates() if one not in current])
+        endpoint = await self.find_relay([one for one in self._candidates() if one not in current])
         with suppress(OSError):
             async with asyncio.timeout(GRACE_S + 2 * (clock() - began)):
                 if if_stalled:
@@ -151,22 +166,6 @@ class Uplink:
 
     def _is_overdue(self) -> bool:
         return self._session is not None and self._session.overdue_in_s < 0
-
-    async def _first_accepting(self, candidates: list[str]) -> str:
-        reasons: dict[str, str] = {}
-
-        async def attempt(endpoint: str) -> str | None:
-            try:
-                await self._probe(endpoint)
-            except OSError as error:
-                reasons[endpoint] = protocol.describe_failure(error)
-                return None
-            return endpoint
-
-        found = await first_result(candidates, attempt, stagger_s=STAGGER_S)
-        if found is None:
-            raise ConnectionError("; ".join(f"TCP {one}: {reasons[one]}" for one in candidates) or "no member is known")
-        return found
 
     async def _probe(self, endpoint: str) -> None:
         """Raise OSError unless the member at "host:port" would accept a session."""
