@@ -210,6 +210,16 @@ def _isolated(request: pytest.FixtureRequest) -> Iterator[None]:
 @pytest.fixture
 def postgres() -> Iterator[str]:
     """The URL of a private schema in the MESHNODE_TEST_POSTGRES database."""
+    yield from private_schema()
+
+
+@pytest.fixture
+def other_postgres() -> Iterator[str]:
+    """The URL of a second schema in the same database."""
+    yield from private_schema()
+
+
+def private_schema() -> Iterator[str]:
     import sqlalchemy as sa
 
     server = os.environ.get("MESHNODE_TEST_POSTGRES", "")  # postgresql://user@/database?host=/socket/directory

@@ -41,6 +41,8 @@ _LABEL = sa.text("SELECT set_config('application_name', :label, true), set_confi
 _TERMINATE = sa.text(
     "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = current_user "
     'AND datname = current_database() AND starts_with(application_name, :run) AND application_name < :label COLLATE "C"'
+    # A store in another schema can have the same run, for example from a backup.
+    " AND pid IN (SELECT pid FROM pg_locks WHERE relation = to_regclass('meshnode_fences'))"
 )
 
 

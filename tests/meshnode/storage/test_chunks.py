@@ -111,7 +111,7 @@ def test_a_changed_byte_never_changes_a_value(store, table):
 
 DAMAGE = {
     "garbled": "UPDATE meshnode_chunks SET data = digest WHERE id % 3 = 0",
-    "swapped": "UPDATE meshnode_chunks SET data = (SELECT data FROM meshnode_chunks WHERE id = 1) WHERE id % 3 = 0",
+    "swapped": "UPDATE meshnode_chunks SET data = (SELECT data FROM meshnode_chunks LIMIT 1) WHERE id % 3 = 0",
     "missing": "DELETE FROM meshnode_chunks WHERE id % 3 = 0",
     "list": "UPDATE meshnode_finished SET outcome = substr(outcome, 2)",
 }

@@ -54,3 +54,21 @@ def test_a_takeover_aborts_the_open_transaction_of_a_frozen_owner(postgres: str)
         with pytest.raises(StorageError, match="newer owner"):
             old.write("r", fence_of(1), ROW)
         assert not new.load_finished("r")
+
+
+def test_a_takeover_leaves_the_same_run_in_another_schema_alone(postgres: str, other_postgres: str) -> None:
+    with closing(SqlCopies(postgres)) as store, closing(SqlCopies(other_postgres)) as bystander:
+        for one in (store, bystander):
+            one.prepare()
+            one.write("r", fence_of(1), CREATE)
+        attempts = []
+
+        @sa.event.listens_for(bystander._engine, "commit")
+        def take_over_before_the_commit(connection: sa.Connection) -> None:
+            attempts.append(connection)
+            if len(attempts) == 1:
+                connection.exec_driver_sql("SET LOCAL idle_in_transaction_session_timeout = 0")
+                store.write("r", fence_of(2), Delta())
+
+        bystander.write("r", fence_of(1), ROW)
+        assert len(attempts) == 1
