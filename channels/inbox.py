@@ -255,6 +255,8 @@ class Inbox:
         if epoch in peer.retired:
             if path.opened_at < peer.retired_at:
                 self._drops.count("retired_session")  # released metric label
+                if path.outbound:  # an inbound path identifies its process as it comes up
+                    self._links.reached_old_process(path)
                 return False
             peer.retired.remove(epoch)  # that process is still alive; the other was a duplicate
         before, peer.epoch = peer.epoch, epoch

@@ -79,16 +79,13 @@ class LinkEvents:
             self._left(peer.id)
 
     def restarted(self, peer: Peer, path: Path) -> None:
-        """Reset the state of a restarted peer, detected by a new epoch on `path`.
-
-        Any other path leads to the old process and is closed.
-        """
+        """Reset the state of a restarted peer, detected by a new epoch on `path`."""
         peer.last_event = 0
         peer.arrivals = ReorderBuffer()
         peer.topics.clear()
         delivery = self._sending.delivery
         unacked = delivery.requests(peer) if delivery is not None else ()
-        moved = self._peers.switch_path(peer, path)
+        moved = self._peers.close_old_paths(peer, path)
         if moved or delivery is not None:
             # Requests sent on this path, and unacknowledged ones, will reach the new process.
             fault = Fault("unreachable", f"{peer.id} restarted before responding; the request may have run")
@@ -99,6 +96,10 @@ class LinkEvents:
             self._direct_links.lost(peer)
             self._sending.chunks.reset(peer)
             self.ready(peer)
+
+    def reached_old_process(self, path: Path) -> None:
+        """Close a path that turns out to lead to a process that the peer has replaced."""
+        self._peers.fail_path(path, time.monotonic(), "it has restarted; the request may have run")
 
     def send_subscriptions(self, since: float | None = None) -> None:
         """Send our subscriptions to all peers, or only to those not updated after `since`."""

@@ -286,8 +286,7 @@ class Outbox:
         """Close the peer's path and report it as lost."""
         path = peer.path
         if path is not None:
-            self._wire.disconnect(path)
-            self.peers.on_down(path, time.monotonic(), "the connection was lost")
+            self.peers.fail_path(path, time.monotonic(), "the connection was lost")
 
     def _trim(self, peer: Peer) -> None:
         """Apply the loss rule to a peer's queue."""

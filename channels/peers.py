@@ -251,14 +251,25 @@ class Peers:
             if peer.path is not None:
                 self._ready(peer)
 
-    def switch_path(self, peer: Peer, path: Path) -> bool:
-        """Switch to `path` and close all others. Returns whether the sending path changed."""
-        others = [other for other in peer.paths if other is not path]
-        moved = peer.path is not path
-        peer.path, peer.paths = path, [path]
-        for other in others:
+    def close_old_paths(self, peer: Peer, path: Path) -> bool:
+        """Close the paths to a restarted peer's old process. Returns whether the sending path changed.
+
+        `path` leads to the new process. So, presumably, does any path that came up after the old one's last message:
+        both sides may have dialed at once.
+        """
+        old = [other for other in peer.paths if other is not path and other.received_before < peer.traffic.received]
+        for other in old:
             self._wire.disconnect(other)
-        return moved
+            peer.paths.remove(other)
+        if peer.path in peer.paths:
+            return False
+        peer.path = path
+        return True
+
+    def fail_path(self, path: Path, now: float, why: str) -> None:
+        """Close a path and handle it as lost."""
+        self._wire.disconnect(path)
+        self.on_down(path, now, why)
 
     def open(self, peer: Peer, now: float) -> None:
         """Start connecting to a peer, unless it is connected, connecting, in backoff or has no address."""
@@ -295,13 +306,13 @@ class Peers:
         peer = self.get_or_create(path.peer)
         self._wake(peer, now)
         path.owner = peer
+        path.received_before = peer.traffic.received
         if peer.path is not None and peer.path.outbound and self._is_idle(peer, now, 2 * RETIRE_EARLY_FRACTION):
             self._close(peer, peer.path)  # the peer retired the old path and opened this one
         if not path.outbound:
             # A peer dials again only after it has given up its earlier path, whose end may never reach us.
             for abandoned in [one for one in peer.paths if not one.outbound and not one.expiring]:
-                self._wire.disconnect(abandoned)
-                self.on_down(abandoned, now, "it has reconnected")
+                self.fail_path(abandoned, now, "it has reconnected")
         peer.used_at = now
         if peer.opening is path:
             peer.opening = None

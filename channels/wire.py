@@ -31,6 +31,7 @@ class Path:
         "owner",
         "peer",
         "persistent",
+        "received_before",
         "silent_intervals",
         "source",
         "up",
@@ -46,6 +47,7 @@ class Path:
         self.owner: Any = None  # the channel's record of the peer
         self.persistent = False  # stays open while idle
         self.expiring = False  # its route is about to close, but still works
+        self.received_before = 0  # messages from the peer, on any path, before this one came up
         self.source = -1  # the connection's file descriptor, if it has one
         # See `channels.heartbeats`.
         self.credit = math.inf  # bytes that we may send; inf: the peer has not announced heartbeats

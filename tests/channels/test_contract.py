@@ -448,6 +448,17 @@ async def test_a_peer_that_restarts_at_a_new_address_works_again(mesh: Mesh) -> 
     await until(lambda: received == [b"hello"])
 
 
+@pytest.mark.parametrize("name", CHANNEL_NAMES)
+async def test_no_request_fails_if_both_sides_dial_at_once_after_a_restart(mesh: Mesh, name: ChannelName) -> None:
+    a = await mesh.open("a")
+    for _ in range(4):
+        b = await mesh.open("b")
+        calls = [a[name].request("b", "echo", b"1", timeout_s=20), b[name].request("a", "echo", b"2", timeout_s=20)]
+        assert await asyncio.gather(*calls) == [b"1", b"2"]
+        await b.close()
+        await until(lambda: not a[name].peers.get("b").paths, "the end of the old links")
+
+
 async def test_idle_link_closes_and_reopens_on_next_use(mesh: Mesh) -> None:
     timing = structs.replace(FAST, idle_s=0.2)
     a, b = await mesh.open("a", timing=timing), await mesh.open("b")

@@ -121,6 +121,26 @@ async def test_acknowledged_request_fails_when_the_peer_restarts(memory: Mesh) -
         await asyncio.wait_for(call, 25)
 
 
+async def test_a_new_link_is_closed_once_it_turns_out_to_lead_to_the_old_process(memory: Mesh) -> None:
+    a = await memory.open("a")
+    old = await memory.open("b")
+    assert await a["inference"].request("b", "echo", b"1") == b"1"
+    memory.network.break_links("b")
+    old["inference"].peers._ready = lambda _: None  # it accepts the next link in silence
+    peers = a["inference"].peers
+    peers.open(peers.get("b"), time.monotonic())
+    await until(lambda: peers.get("b").path, "the link to the old process")
+
+    new = await memory.open("b", lambda _: b"new", introduce=False)
+    new.set_peer("a", a.addresses)
+    await new["inference"].cast("a", "echo", b"")
+    await until(lambda: peers.get("b").retired, "the restart")
+    with pytest.raises(Unreachable, match="restarted"):
+        await a["inference"].request("b", "echo", b"2", timeout_s=20)
+    assert await a["inference"].request("b", "echo", b"3") == b"new"
+    await old.close()
+
+
 async def test_telemetry_counts_gaps_and_drops_repeats(memory: Mesh) -> None:
     received: list[int] = []
     a, b = await memory.open("a"), await memory.open("b")

@@ -1,11 +1,8 @@
 """A second node with a name in use is reported and gets no calls, whereas a restarted one gets its name back."""
 
-from contextlib import suppress
-
 import pytest
 from structlog.testing import capture_logs
 
-from meshnode import Unreachable
 from tests.meshnode.nodes import Nodes
 from tests.support.waiting import until
 
@@ -62,8 +59,6 @@ async def test_a_restarted_node_gets_the_next_call(mesh, tmp_path, has_data_dir)
     await mesh.crash("first")
     with capture_logs() as logs:
         await start_db(mesh, "second", data_dir=data_dir)
-        with suppress(Unreachable):  # if both sides dial at once, the channel fails the call that reveals the restart
-            await mesh["caller"].call(mesh["second"].node_id, "who")
         assert await mesh["caller"].call("db", "who") == "second"
     assert not [entry for entry in logs if "have the name" in entry["event"]]
     assert "name_conflicts" not in mesh["caller"].status()
