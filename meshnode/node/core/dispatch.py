@@ -44,11 +44,12 @@ def _encode(message: Any) -> bytes:
 class Dispatch:
     """A node's message dispatcher. Call `attach` once the channels are open.
 
-    spans: the tracer; None disables tracing.
+    spans: the tracer; None disables tracing. node_name: for error messages.
     """
 
-    def __init__(self, spans: SpanRecorder | None = None) -> None:
+    def __init__(self, spans: SpanRecorder | None = None, node_name: str = "the called node") -> None:
         self.spans = spans
+        self._node_name = node_name
         # Called with (command, peer) before each request; raises MeshError to reject it. None accepts everything.
         self.admit: Callable[[str, str], None] | None = None
         self._responders: dict[str, Callable[[Incoming], Reply]] = {}
@@ -249,7 +250,7 @@ class Dispatch:
 
     def _unknown(self, command: str) -> str:
         known = ", ".join(self.methods()) or "none"
-        return f"the called node has no handler {command!r}; its handlers: {known}"
+        return f"{self._node_name} has no handler {command!r}; its handlers: {known}"
 
     def _fault(self, error: BaseException) -> FaultError:
         """Count an exception and convert it to an error response."""

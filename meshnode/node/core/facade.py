@@ -142,6 +142,8 @@ class NodeMesh:
             await asyncio.sleep(0)  # a caller that retries a rejected call immediately must not block the loop
             if isinstance(error, RemoteError):
                 error.add_note(f"handler {method!r} raised {error.code}; the log of {peer} has the traceback")
+            elif node_id is not None:
+                error.args = (str(error).replace(node_id, peer),)  # the channels know only ids
             if node_id is not None and isinstance(error, Unreachable):
                 directory.raise_if_gone(node_id)
             raise

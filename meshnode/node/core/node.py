@@ -82,7 +82,7 @@ class CoreNode:
         self.directory = MemberDirectory()
         self.former_mesh = FormerMesh()
         self.spans = SpanRecorder(self.name) if self.config.spans else None
-        self.dispatch = Dispatch(self.spans)
+        self.dispatch = Dispatch(self.spans, self.name)
         self.dispatch.user_handlers.node = self
         for name, handler in (handlers or {}).items():
             self.dispatch.serve_user(name, handler)
