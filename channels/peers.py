@@ -207,14 +207,18 @@ class Peers:
         return peer
 
     def introduce(self, node_id: str, address: str, key: bytes | None, now: float) -> Peer:
-        """Set or update a peer's address, closing links to the previous one."""
+        """Set or update a peer's address, closing links to the previous one. Messages that await a link follow it."""
         peer = self.get_or_create(node_id)
         if peer.introduced:
             if (peer.address, peer.key) == (address, key):
                 return peer
+            if peer.opening is not None and address and not peer.paths:
+                self._wire.disconnect(peer.opening)
+                peer.opening = None  # nothing was sent, and the next sweep dials again
             # Close only outbound paths; inbound ones may already come from the new address.
             obsolete = [path for path in peer.paths if path.outbound and not (path.expiring and peer.key == key)]
-            self._close_paths(peer, f"{node_id} moved to {address}", obsolete)
+            why = "it has restarted" if address == peer.address else f"it moved to {address}"
+            self._close_paths(peer, why, obsolete)
         peer.address, peer.key, peer.introduced = address, key, True
         peer.failures, peer.try_at, peer.used_at = 0, -math.inf, now
         return peer

@@ -25,7 +25,7 @@ class Security(msgspec.Struct, frozen=True, kw_only=True):
 
     allowed: maps a client's raw public key to its node id, or to None to reject it. Called on the event loop for each
     connection. To expel a peer, return None and call `Channels.drop_peer`.
-    key_wait_s: how long a handshake waits for an unknown key to become known.
+    key_wait_s: how long a handshake waits for the peer's key to become known, in either direction.
     belongs: whether a node is still a member. Checked at a connection's first message, as the handshake may be old.
     send_introduction: called with a peer's id before connecting, to introduce this node to it.
     """

@@ -90,7 +90,7 @@ class TimeoutSweep:
             waits = bool(peer.outbox)
             if delivery is not None and delivery.sweep(peer, now):
                 waits = True
-            if waits and peer.path is None:
+            if peer.path is None and (waits or self._sending.chunks.is_sending(peer.id)):
                 self._peers.open(peer, now)
             busy = busy or waits or peer.opening is not None or peer.blocked
         self._sending.unblock()

@@ -477,12 +477,26 @@ class ZmqWire:
             self._heartbeats.start()
             self.receiver.on_up(path)
         elif event & _HANDSHAKE_FAILED:
-            why = "it rejected our key" if self._security else "it does not speak our protocol"
-            self._fail(path, f"{why}, or its tunnel closed" if path.link in self._tunneled else why)
+            self._on_failed_handshake(path, event)
         elif path.up and value == path.source:
             # The descriptor check ignores late events from an earlier connection to the same address.
             path.source = -1
             self._read_last_packets(path)
+
+    def _on_failed_handshake(self, path: Path, event: int) -> None:
+        why = "it rejected our key" if self._security else "it does not speak our protocol"
+        if path.link in self._tunneled:
+            self._fail(path, f"{why}, or its tunnel closed")
+        elif self._security and event == zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL and not path.up:
+            # A restarted peer has a new key. If the channel learns it before this report, no request fails.
+            self.disconnect(path)
+            self._loop.call_later(self._security.key_wait_s, self._report_down, path, f"{why}, or has just restarted")
+        else:
+            self._fail(path, why)
+
+    def _report_down(self, path: Path, why: str) -> None:
+        if not self._connecting.closed:
+            self.receiver.on_down(path, why)
 
     def _on_in_event(self, monitor: zmq.Socket[bytes], head: bytes, *, may_read: bool = True) -> None:
         event, value = _EVENT.unpack(head)

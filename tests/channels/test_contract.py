@@ -459,6 +459,18 @@ async def test_no_request_fails_if_both_sides_dial_at_once_after_a_restart(mesh:
         await until(lambda: not a[name].peers.get("b").paths, "the end of the old links")
 
 
+@pytest.mark.parametrize("size", [1, 1_000_000])
+async def test_an_unsent_request_follows_its_peer_to_a_new_address(mesh: Mesh, size: int) -> None:
+    a = await mesh.open("a")
+    old = await mesh.open("b")
+    await old.close()
+    new = await mesh.open("b", introduce=False)
+    call = a["inference"].request("b", "echo", bytes(size), timeout_s=20)
+    a["inference"].peers.open(a["inference"].peers.get("b"), time.monotonic())
+    a.set_peer("b", new.addresses)
+    assert await call == bytes(size)
+
+
 async def test_idle_link_closes_and_reopens_on_next_use(mesh: Mesh) -> None:
     timing = structs.replace(FAST, idle_s=0.2)
     a, b = await mesh.open("a", timing=timing), await mesh.open("b")

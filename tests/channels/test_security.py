@@ -208,6 +208,26 @@ async def test_a_handshake_waits_for_a_key_that_is_about_to_become_known(zeromq:
     assert a["inference"].statistics()["dropped"].get("handshake", 0) == 0
 
 
+async def test_a_request_waits_for_the_new_key_of_a_restarted_peer(zeromq: Mesh) -> None:
+    keys = Keys()
+    a, b = await two(zeromq, keys, lambda: msgspec.structs.replace(keys.make("b"), key_wait_s=60.0))
+    b.set_peer("a", a.addresses, new_keys()[0])
+    reply = asyncio.ensure_future(b["inference"].request("a", "echo", b"late", timeout_s=60))
+    await until(lambda: a["inference"].statistics()["dropped"].get("handshake"), "the failed handshake")
+    await until(lambda: not b["inference"].peers._wire._outbound, "the caller to notice")
+    assert a["inference"].statistics()["received"] == 0
+    b.set_peer("a", a.addresses, keys.pairs["a"][0])
+    assert await reply == b"late"
+
+
+async def test_a_request_fails_if_no_new_key_arrives(zeromq: Mesh) -> None:
+    keys = Keys()
+    a, b = await two(zeromq, keys, lambda: msgspec.structs.replace(keys.make("b"), key_wait_s=0.1))
+    b.set_peer("a", a.addresses, new_keys()[0])
+    with pytest.raises(Unreachable, match="restarted"):
+        await b["inference"].request("a", "echo", b"", timeout_s=20)
+
+
 async def test_unknown_key_is_rejected_after_the_timeout(zeromq: Mesh) -> None:
     keys = Keys()
     secured = msgspec.structs.replace(keys.make("a"), key_wait_s=0.1)
