@@ -60,6 +60,7 @@ class PeersFile:
         self._saved: list[StoredPeer] = []
         self._stored: list[StoredPeer] = []  # the file's content, which may include addresses from a backup
         self.writer: IdentityHolder | None = None
+        self._is_claimed = False
         self._due = -math.inf
         self._failed_writes = failed_writes.current()
 
@@ -91,6 +92,7 @@ class PeersFile:
 
     def claim(self, mesh_id: str) -> None:
         """Store this process as the writer. Call it once the previous writer is known to be gone."""
+        self._is_claimed = True
         me = self._swim.me
         self.writer = IdentityHolder(me.name, me.address, me.started)
         self._write(_File(mesh_id, self._stored[:_MAX_PEERS], self.writer))
@@ -102,9 +104,13 @@ class PeersFile:
             self.save(mesh_id)
 
     def save_if_new(self, mesh_id: str, change: MemberChange) -> None:
-        """Save when a node joins a small mesh, because after a crash it may be the only way back."""
-        is_new = change.member.role == "node" and change.before in (None, "dead", "left")
-        if is_new and self._swim.statistics()["live"] <= _SMALL_MESH:
+        """Save when a node joins or moves in a small mesh, because after a crash it may be the only way back."""
+        if not self._is_claimed:
+            return  # during the first join the member list is incomplete, and must not replace the stored one
+        if change.member.role != "node" or self._swim.statistics()["live"] > _SMALL_MESH:
+            return
+        has_moved = all(peer.address != change.member.address for peer in self._saved)
+        if has_moved or change.before in (None, "dead", "left"):
             self.save(mesh_id)
 
     def _write(self, content: _File) -> None:

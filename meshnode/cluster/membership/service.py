@@ -189,6 +189,8 @@ class Membership:
         self._joined = True
         if self._peers_file:
             self._peers_file.claim(self.mesh_id)
+            if entered:
+                self._peers_file.save(self.mesh_id)
         await self._programs.wait()
         log.info("joined", mesh=self.mesh_id, members=self._swim.statistics()["live"])  # includes this node
         return founded
@@ -451,8 +453,7 @@ class Membership:
                 if member.address != self._source and self._channel_peers.is_new(member, record):
                     self._envelope.moved(member.address)
                 self._channel_peers.register(member, record)
-                # During a join the member list is incomplete, and must not replace the stored one.
-                if self._peers_file and self._joined and self.mesh_id and self._joining is None:
+                if self._peers_file and self._joined and self.mesh_id:
                     self._peers_file.save_if_new(self.mesh_id, change)
             else:
                 self._channel_peers.unregister(member.node_id)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import time
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -37,6 +38,20 @@ async def test_nodes_that_see_each_other_find_their_moved_server(
     await nodes.start("server", data_dir=tmp_path, seeds=[], port=port)
     await until(lambda: second.directory.get(server.node_id).state == "alive", "the seed to be retried")
     await first.variables.set("x", 2, timeout_s=60)
+
+
+async def test_a_moved_peer_is_saved_at_once(nodes: Nodes, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("meshnode.cluster.membership.peers_file.PeersFile.save_if_due", lambda *_: None)
+    nodes.gossip_profile = "wan"
+    founder = await nodes.start("founder", data_dir=tmp_path / "founder")
+    await nodes.start("box", data_dir=tmp_path / "box", voter="never")
+    assert founder.mesh.me.address in (tmp_path / "box" / PEERS_FILE).read_text()
+    await nodes.crash("box")
+    retrying_a_seed = asyncio.create_task(components_of(founder).membership.contact([f"127.0.0.1:{free_base()}"], 600))
+    moved = (await nodes.start("box", data_dir=tmp_path / "box", voter="never")).mesh.me
+    await until(lambda: founder.directory.get(moved.node_id).address == moved.address, "the new address")
+    retrying_a_seed.cancel()
+    assert moved.address in (tmp_path / "founder" / PEERS_FILE).read_text()
 
 
 async def test_a_restart_with_an_earlier_clock_updates_slots_and_models(
