@@ -77,6 +77,7 @@ def test_a_current_watch_catches_up_across_restarts(cluster, tmp_path):
         node = cluster.start("a", app=None, arguments=durable)
         cluster.meshnode("vars", "set", "n", "2")
         wait_for(("n", "set", 2))
+        assert "reconnected" in (tmp_path / "err").read_text()
         node.kill()
         cluster.start("a", app=None)  # without its data
         wait_for(("n", "removed", 2), ("same", "removed", 0))

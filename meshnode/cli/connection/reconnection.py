@@ -44,6 +44,8 @@ def across_restarts(
             if (node := connection.any_node()).mesh_id in other_meshes:
                 raise Unreachable("only nodes of other meshes are running here")
             for item in read(node):
+                if deadline is not None and not was_connected:
+                    print_status("reconnected")
                 was_connected = True
                 if item is not None:
                     yield item
