@@ -164,14 +164,25 @@ class BudgetUsedUp(MeshError):
     """The model budget is exhausted and must be raised.
 
     run_id: the run whose own budget it is; empty for a budget that runs share, or if the sender did not say.
+    advised_budget_usd: the budget with which to continue that run, if it is known.
     """
 
     code = "budget_used_up"
     run_id = ""
+    advised_budget_usd: float | None = None
 
-    def __init__(self, message: str, *, retry_after_s: float = 0.0, reason: str = "", run_id: str = "") -> None:
+    def __init__(
+        self,
+        message: str,
+        *,
+        retry_after_s: float = 0.0,
+        reason: str = "",
+        run_id: str = "",
+        advised_budget_usd: float | None = None,
+    ) -> None:
         super().__init__(message, retry_after_s=retry_after_s, reason=reason)
         self.run_id = run_id
+        self.advised_budget_usd = advised_budget_usd
 
     category = Category.SETTING
     http_status = 402

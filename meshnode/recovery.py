@@ -136,6 +136,8 @@ class Reason(enum.StrEnum):
     NOT_REPEATABLE = "not_repeatable"  # the program accepts no probes
     READ_KEY_ACCEPTED = "read_key_accepted"  # a personal key with read access would do instead of the node token
     TAKES_NO_STATE = "takes_no_state"
+    UNKNOWN_PRICE = "unknown_price"  # a budget applies to a model without a price
+    UNMETERED_REQUEST = "unmetered_request"  # a budget applies to a request whose cost cannot be measured
     WORKER_ENDED = "worker_ended"  # while it loaded the app, which may not be the cause
 
 

@@ -27,6 +27,7 @@ from meshnode.detached.live_status import StatusFollower, on_record_change, prog
 from meshnode.detached.local_store import LocalStore
 from meshnode.detached.messages import LiveProgress, PollOwner, ReadCopy
 from meshnode.detached.ownership import Execute, RunOwnership
+from meshnode.detached.pauses import PauseCause, pause_of
 from meshnode.detached.placement import Placement
 from meshnode.detached.program_kinds import program_kinds
 from meshnode.detached.redundancy import Redundancy
@@ -46,7 +47,7 @@ from meshnode.evaluation.results import EvaluationResult, Row, Spent
 from meshnode.evaluation.spending import spent_by_run, spent_on
 from meshnode.evaluation.stored_row import to_row
 from meshnode.mesh import Mesh
-from meshnode.models.limits.run_budget import account_of_run, budget_limit
+from meshnode.models.limits.run_budget import budget_limit
 from meshnode.optimization.demos import Selection
 from meshnode.optimization.demos.request import KIND as SELECTION
 from meshnode.optimization.demos.request import DetachedSelectOptions
@@ -381,15 +382,15 @@ class RunHandle:
         run, resume = f"run {record.run_id}", f"meshnode runs resume {record.run_id}"
         if record.status == "failed":
             return MeshError(f"{run} failed: {record.reason}; after fixing that, continue with `{resume}`")
-        if record.status != "paused":
+        pause = pause_of(record, (await self._stored_status()).pause if record.reason else None)
+        if pause is None:
             return MeshError(f"{run} was {record.status}")
-        if not record.reason:  # only a budget pauses a run with a reason
-            return MeshError(f"{run} is paused; continue with `{resume}`")
-        used_up = {one.account for one in (await self._stored_status()).refusals}
-        payers = [one for one in self._mesh.state.machine.runs.charged_with(self.id) if account_of_run(one) in used_up]
-        option = " --budget-usd USD" if payers or (record.budget is not None and not used_up) else ""
-        resume = f"meshnode runs resume {payers[0]}" if payers else resume
-        return BudgetUsedUp(f"{run} is paused: {record.reason}; continue with `{resume}{option}`")
+        if pause.cause == PauseCause.USER:
+            return MeshError(f"{run} is paused; {pause.advice}")
+        message = f"{run} is paused: {record.reason}; {pause.advice}"
+        if pause.cause == PauseCause.OWN_BUDGET:
+            return BudgetUsedUp(message, run_id=self.id, advised_budget_usd=pause.advised_budget_usd)
+        return BudgetUsedUp(message)
 
     async def _stored_status(self) -> StoredStatus:
         with suppress(MeshError, TimeoutError):  # the record alone is still useful
@@ -398,11 +399,13 @@ class RunHandle:
         return StoredStatus()
 
     async def _status(self, record: RunRecord, spent: Spent | None, *, is_detailed: bool) -> RunStatus:
-        polled, stored = await poll_owner(self._mesh, record), None
+        polled = await poll_owner(self._mesh, record)
+        stored = StoredStatus()
         is_reported = isinstance(polled, LiveProgress) and polled.details is not None
-        if is_detailed and not is_reported and record.status != "deleted":
-            stored = (await self._stored_status()).progress
-        return status_of(self._mesh, record, polled, stored, spent, self._kind or RunTraits())
+        has_stored_pause = record.status == "paused" and bool(record.reason)
+        if has_stored_pause or (is_detailed and not is_reported and record.status != "deleted"):
+            stored = await self._stored_status()
+        return status_of(self._mesh, record, polled, stored.progress, spent, self._kind or RunTraits(), stored.pause)
 
     async def _control(self, action: Action, budget: float | None = None) -> None:
         await self._mesh.state.propose(ControlRun(self.id, action, budget))

@@ -109,7 +109,8 @@ class RunFollowUp:
         async def post() -> None:
             polled, spent = await asyncio.gather(poll_owner(self._mesh, record), spent_on(self._mesh, record.run_id))
             kind = self._ownership.kind_of(record)
-            await deliver(url, message_of(status_of(self._mesh, record, polled, stored.progress, spent, kind)))
+            status = status_of(self._mesh, record, polled, stored.progress, spent, kind, stored.pause)
+            await deliver(url, message_of(status))
             self._ownership.notified[record.run_id] = event
 
         if self._deliveries.get(record.run_id, ("",))[0] != event:

@@ -89,7 +89,8 @@ class StatusFollower:
             self._spent = await spent_on(self._mesh, record.run_id, is_exact=False) or self._spent
         live = self._live if is_watched and record.status in (*UNFINISHED, "cancelled") else None
         done = last.done if last is not None and last.epoch == record.epoch else 0  # a fetch may overtake an update
-        if live is not None and live.details is not None and live.done >= done:
+        has_stored_pause = record.status == "paused" and bool(record.reason)
+        if live is not None and live.details is not None and live.done >= done and not has_stored_pause:
             return status_of(self._mesh, record, live, None, self._spent, self._kind), None
         status = await self._fetch(record, self._spent)
         return status, FETCH_S if record.status in ACTIVE or status.is_stopping else None

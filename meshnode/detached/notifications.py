@@ -64,6 +64,7 @@ def message_of(status: RunStatus) -> dict[str, Any]:
     lines = [
         f"meshnode run {title} of {status.program} {headline}" + (f": {status.reason}" if status.reason else ""),
         ", ".join(figures),
+        status.pause.advice if status.pause and status.reason else "",
         *(f"{rows:,} x {cause}" for cause, rows in list(status.failures.items())[:MAX_CAUSES]),
     ]
     fields = ("run", "name", "kind", "program", "status", "reason", "done", "total", "score", "failed", "failures")

@@ -30,6 +30,7 @@ from meshnode.detached.messages import (
     ReadCopy,
     ShareRows,
 )
+from meshnode.detached.pauses import Pause, PauseCause, budget_pause, budget_reason, plain_pause
 from meshnode.detached.placement import Placement
 from meshnode.detached.restored_jobs import collect_later_responses
 from meshnode.detached.run_traits import RunTraits
@@ -75,6 +76,12 @@ Outcome: TypeAlias = Literal["queued", "paused", "done", "failed"]
 class RunPaused(MeshError):
     """Raised by an executor to pause its run until a user resumes it."""
 
+    def __init__(
+        self, message: str, *, retry_after_s: float = 0.0, reason: str = "", cause: PauseCause = PauseCause.UNKNOWN
+    ) -> None:
+        super().__init__(message, retry_after_s=retry_after_s, reason=reason)
+        self.cause = cause
+
 
 @dataclass
 class _Owned:
@@ -85,6 +92,7 @@ class _Owned:
     is_executing: bool
     is_retry: bool
     refusals: Sequence[BudgetRefusal] = ()
+    pause: Pause | None = None
 
     def stop(self, grace_s: float) -> None:
         self.writer.waits_for_leader = False
@@ -307,7 +315,9 @@ class RunOwnership:
             if is_running:
                 log.info("coordinating a run", run=record.run_id, epoch=record.epoch)
                 status, reason = await self._coordinate(record, writer, owned, stored)
-                await stored.end(is_waiting=status == "queued" and bool(reason), refusals=owned.refusals)
+                await stored.end(
+                    is_waiting=status == "queued" and bool(reason), refusals=owned.refusals, pause=owned.pause
+                )
                 owned.is_executing = False
                 reason = readable(hide_in_text(reason))[:MAX_REASON]
                 done, score = owned.progress.done, owned.progress.score
@@ -350,14 +360,10 @@ class RunOwnership:
             engine.result()
             await writer.sync()
         except RunPaused as error:
+            owned.pause = plain_pause(record.run_id, error.cause)
             return "paused", str(error)
         except BudgetUsedUp as error:
-            owned.refusals = await self._shared_budgets_used_up(record)
-            for account in {one.account for one in owned.refusals}:
-                for job in jobs_stopped_by(self._mesh, record.run_id, account):
-                    # Before its script learns of this pause, and fails.
-                    await pause_job(self._mesh, self.kind_of, job, str(error))
-            return "paused", f"{error}{RESUMES if owned.refusals else ''}"
+            return "paused", await self._pause_at_budget(record.run_id, owned, error)
         except asyncio.CancelledError:
             writer.close()
             raise
@@ -372,13 +378,18 @@ class RunOwnership:
             await asyncio.gather(*tasks, return_exceptions=True)
         return "done", (owned.progress.details or {}).get("caveats", "")
 
-    async def _shared_budgets_used_up(self, record: RunRecord) -> Sequence[BudgetRefusal]:
-        """Return the budgets whose renewal resumes a run. Only a user can raise the run's own."""
-        try:
-            refusals = await take_refusals(self._mesh, record.run_id)
-        except MeshError:
-            return ()
-        return () if any(one.account == account_of_run(record.run_id) for one in refusals) else refusals
+    async def _pause_at_budget(self, run_id: str, owned: _Owned, error: BudgetUsedUp) -> str:
+        """Note which budgets have stopped a run, pause the jobs that they stop too, and return the run's reason."""
+        refusals = await take_refusals(self._mesh, run_id)
+        owned.pause = await budget_pause(self._mesh, run_id, error, refusals)
+        if not refusals or any(one.account == account_of_run(run_id) for one in refusals):
+            return str(error)  # only a user can raise the run's own budget
+        owned.refusals = refusals
+        for refusal in refusals:
+            for job in jobs_stopped_by(self._mesh, run_id, refusal.account):
+                # Before its script learns of this pause, and fails.
+                await pause_job(self._mesh, self.kind_of, job, str(error))
+        return budget_reason(self._mesh, owned.pause, error) + RESUMES
 
 
 def is_final(error: MeshError) -> bool:

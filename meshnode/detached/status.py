@@ -8,6 +8,7 @@ import msgspec
 
 from consensus.machines.runs import ACTIVE, UNFINISHED, RunRecord, Status, sweep_of
 from meshnode.detached.messages import LiveProgress, PollOwner
+from meshnode.detached.pauses import Pause, pause_of
 from meshnode.detached.run_traits import RunTraits
 from meshnode.errors import MeshError, NoLeader
 from meshnode.evaluation.results import Spent
@@ -28,7 +29,7 @@ class RunStatus(msgspec.Struct, frozen=True, kw_only=True):
     spent_usd: the cost that servers have reported. unconfirmed_usd: see `Spent`. Both are None without any request.
     spend_lacks: the unreachable nodes, whose last records those two may lack.
     progress: the executor's own report; None unless it is running. unit: of `done` and `total`.
-    warnings: all of the run's warnings so far.
+    warnings: all of the run's warnings so far. pause: the cause and the advice, while it is paused.
     """
 
     run: str
@@ -57,6 +58,7 @@ class RunStatus(msgspec.Struct, frozen=True, kw_only=True):
     spend_lacks: list[str] = []
     unit: str = ""
     warnings: list[str] = []
+    pause: Pause | None = None
 
     def format_done(self) -> str:
         """Format the amount of finished work."""
@@ -105,8 +107,9 @@ def status_of(
     stored: LiveProgress | None,
     spent: Spent | None,
     kind: RunTraits,
+    pause: Pause | None = None,
 ) -> RunStatus:
-    """Combine the sources of a status. polled: the result of `poll_owner`."""
+    """Combine the sources of a status. polled: the result of `poll_owner`. pause: the stored one."""
     spec, live = record.spec, polled if isinstance(polled, LiveProgress) else None
     known = LiveProgress(record.done, record.score)
     if live is not None and live.details is not None:
@@ -142,6 +145,7 @@ def status_of(
         is_stopping=live is not None and live.is_stopping,
         unit=kind.unit,
         warnings=(stored or live or known).warnings,
+        pause=pause_of(record, pause),
     )
 
 

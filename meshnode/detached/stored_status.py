@@ -16,6 +16,7 @@ from meshnode.core.text.json_text import from_json, to_json
 from meshnode.detached.copy_writer import CopyWriter
 from meshnode.detached.local_store import LocalStore
 from meshnode.detached.messages import LiveProgress
+from meshnode.detached.pauses import Pause
 from meshnode.errors import MeshError
 from meshnode.models.limits.budget_refusals import BudgetRefusal
 from meshnode.storage.copies import Delta, Part
@@ -32,13 +33,14 @@ class StoredStatus(msgspec.Struct, frozen=True):
     """The latest status that an owner has stored.
 
     epoch: that of the latest execution. refusals: the shared budgets that paused it. notified: the last event that was
-    posted to its webhook.
+    posted to its webhook. pause: why that execution paused itself.
     """
 
     epoch: int = 0
     progress: LiveProgress | None = None
     refusals: Sequence[BudgetRefusal] = ()
     notified: str = ""
+    pause: Pause | None = None
 
 
 def part_in(page: Delta, number: int) -> bytes | None:
@@ -48,8 +50,13 @@ def part_in(page: Delta, number: int) -> bytes | None:
 
 def status_in(page: Delta) -> StoredStatus:
     """Decode the page that starts at `STATUS_PART`. Runs of earlier releases have an empty status."""
+    return decode_status(part_in(page, STATUS_PART))
+
+
+def decode_status(data: bytes | None) -> StoredStatus:
+    """Decode the data of `STATUS_PART`, if there is any."""
     try:
-        status: StoredStatus = from_json(part_in(page, STATUS_PART) or b"{}", StoredStatus)
+        status: StoredStatus = from_json(data or b"{}", StoredStatus)
     except UNDECODABLE:
         return StoredStatus()
     return status
@@ -110,7 +117,7 @@ class StatusWriter:
         self._stored = stored = await load_status(self._writer.store, self._record.run_id)
         if self._record.status == "running":
             self._live.waiting_since = None if stored.progress is None else stored.progress.waiting_since
-            stored = replace(stored, epoch=self._record.epoch, refusals=())
+            stored = replace(stored, epoch=self._record.epoch, refusals=(), pause=None)
         await self._save(stored)
 
     async def watch(self) -> None:
@@ -122,13 +129,17 @@ class StatusWriter:
             self._live.waiting_since = clock.update(time.time(), self._live)
             if time.monotonic() - saved_at >= SAVE_S or self._notified() not in (None, self._stored.notified):
                 saved_at = time.monotonic()
-                await self._save_progress(self._live.waiting_since, ())
+                await self._save_progress(self._live.waiting_since, (), None)
 
-    async def end(self, *, is_waiting: bool, refusals: Sequence[BudgetRefusal] = ()) -> None:
+    async def end(
+        self, *, is_waiting: bool, refusals: Sequence[BudgetRefusal] = (), pause: Pause | None = None
+    ) -> None:
         """Store the final progress, if this node still can. is_waiting: the run could not continue, and is retried."""
-        await self._save_progress((self._live.waiting_since or time.time()) if is_waiting else None, refusals)
+        await self._save_progress((self._live.waiting_since or time.time()) if is_waiting else None, refusals, pause)
 
-    async def _save_progress(self, waiting_since: float | None, refusals: Sequence[BudgetRefusal]) -> None:
+    async def _save_progress(
+        self, waiting_since: float | None, refusals: Sequence[BudgetRefusal], pause: Pause | None
+    ) -> None:
         if (stored := self._stored) is None:
             return
         latest = self._live if self._live.details is not None else stored.progress or self._live
@@ -136,7 +147,7 @@ class StatusWriter:
             latest, waiting_since=waiting_since, is_stopping=False, warnings=self._live.warnings or latest.warnings
         )
         try:
-            await self._save(replace(stored, progress=progress, refusals=refusals))
+            await self._save(replace(stored, progress=progress, refusals=refusals, pause=pause))
         except MeshError as error:
             log.debug("cannot store the status of a detached run", run=self._record.run_id, error=str(error))
 

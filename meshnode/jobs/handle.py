@@ -10,7 +10,7 @@ from pathlib import Path
 from consensus.machines.runs import ACTIVE, Action, RunRecord
 from meshnode.detached.api import RunHandle
 from meshnode.detached.earlier_formats import change_budget_of_done_job
-from meshnode.errors import InvalidInput, MeshError, StorageError, Unreachable
+from meshnode.errors import BudgetUsedUp, InvalidInput, MeshError, StorageError, Unreachable
 from meshnode.jobs.files import save_files
 from meshnode.jobs.reader import JobReader, JobResult
 from meshnode.jobs.terms import Prices, checked_prices, write_prices
@@ -59,11 +59,10 @@ class JobHandle(RunHandle):
         await write_prices(self._mesh, self._record(), await self.stored.prices() | checked_prices(prices))
 
     async def _not_done_error(self, record: RunRecord) -> MeshError:
-        if record.status == "paused" and record.reason and (await self.stored.state()).progress.needs_user:
-            return MeshError(
-                f"run {self.id} is paused: {record.reason}; continue with `meshnode runs resume {self.id}`"
-            )
-        return await super()._not_done_error(record)
+        error = await super()._not_done_error(record)
+        if isinstance(error, BudgetUsedUp) and (await self.stored.state()).progress.needs_user:
+            return MeshError(str(error))  # unlike other runs, a job also pauses itself for other causes
+        return error
 
     async def _control(self, action: Action, budget: float | None = None) -> None:
         if budget is not None:

@@ -10,14 +10,20 @@ from msgspec.structs import replace
 
 from meshnode.core.text.money import dollars
 from meshnode.detached.ownership import RunPaused
+from meshnode.detached.pauses import PauseCause
 from meshnode.errors import BudgetUsedUp, InvalidInput, MeshError
 from meshnode.jobs.attempt import AttemptProgress, JobTotals
 from meshnode.jobs.parts import JobState
 from meshnode.jobs.process import Ending
 from meshnode.jobs.replay.attempt_gateway import AttemptGateway
+from meshnode.recovery import Reason
 
 MAX_STALLS = 3  # interrupted attempts in a row without progress
 LONGER = 1.5  # an attempt without new responses has made progress if it outlasted all earlier ones by this factor
+_CAUSES: dict[str, PauseCause] = {
+    Reason.UNKNOWN_PRICE: PauseCause.UNKNOWN_PRICE,
+    Reason.UNMETERED_REQUEST: PauseCause.UNMETERED_REQUEST,
+}
 
 
 class JobVerdict:
@@ -48,7 +54,10 @@ class JobVerdict:
             cause = self._progress.cause or f"{state.host} was lost, perhaps for lack of memory"
             usd = state.totals.paid_again_usd
             paid = f", and paid up to {dollars(usd)} again" if usd else ""
-            raise RunPaused(f"it was interrupted {MAX_STALLS} times in a row without progress{paid}; last: {cause}")
+            raise RunPaused(
+                f"it was interrupted {MAX_STALLS} times in a row without progress{paid}; last: {cause}",
+                cause=PauseCause.INTERRUPTIONS,
+            )
 
     @contextmanager
     def watching(self, state: JobState, gateway: AttemptGateway) -> Iterator[None]:
@@ -61,7 +70,7 @@ class JobVerdict:
             raise
         except InvalidInput as error:  # a limit cannot be enforced, for example without a price
             state.progress.counts, state.progress.needs_user, state.progress.needs_option = False, True, True
-            raise RunPaused(gateway.hide(str(error))) from None
+            raise RunPaused(gateway.hide(str(error)), cause=_CAUSES.get(error.reason, PauseCause.LIMIT)) from None
         except MeshError as error:
             state.progress.cause = gateway.hide(str(error))
             # Waiting out an outage is free, however many restarts it takes.

@@ -17,8 +17,9 @@ from meshnode.models.json_bodies import encode
 from meshnode.models.request_types import Answer, Backend, Call, Form, Usage
 from meshnode.models.responses.error_messages import ADVICE, format_upstream_error
 from meshnode.models.responses.upstream_errors import RETRY_AFTER_MS, TRIED_S, error_of
-from meshnode.models.responses.verdicts import Verdict, verdict_of
+from meshnode.models.responses.verdicts import UNLISTED_MODEL, Verdict, verdict_of
 from meshnode.programs.tasks.observation import current_observer
+from meshnode.recovery import Reason
 
 #: A single prompt, or a conversation of messages like {"role": "user", "content": "…"}.
 Messages: TypeAlias = str | Sequence[Mapping[str, Any]]
@@ -126,6 +127,10 @@ def exception_for(answer: Answer, body: bytes) -> MeshError:
             return InvalidInput(message)
         case Verdict.BUDGET if error.get("reason") == BudgetUsedUp.code:
             return BudgetUsedUp(message if answer.endpoint else payload, run_id=str(error.get("run_id", "")))
+        case Verdict.BUDGET if error.get("reason") in (Reason.UNKNOWN_PRICE, UNLISTED_MODEL):
+            return RemoteError(message, code="http_402", reason=Reason.UNKNOWN_PRICE)
+        case Verdict.BUDGET if error.get("reason") == Reason.UNMETERED_REQUEST:
+            return RemoteError(message, code="http_402", reason=Reason.UNMETERED_REQUEST)
         case Verdict.NO_CREDIT:
             return RemoteError(message, code="http_402")
         case Verdict.KEY_REJECTED if answer.status != 403:

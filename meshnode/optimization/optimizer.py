@@ -31,7 +31,7 @@ from meshnode.evaluation.race_runner import MIN_LANES, RaceRunner
 from meshnode.evaluation.racing import Race, Rule, drop_trailing, failure_score, score_all, shuffled
 from meshnode.evaluation.run_writer import OpenRun, open_run
 from meshnode.mesh import Mesh
-from meshnode.models.limits.run_budget import within_budget
+from meshnode.models.limits.run_budget import add_advice, within_budget
 from meshnode.models.request_types import Backend
 from meshnode.optimization import held_out, trial_progress
 from meshnode.optimization.concurrency import run_all
@@ -184,6 +184,8 @@ class Optimizer:
                         self._budget_error = error
                         if not self._is_own(error):
                             break
+                if budget_usd is not None and self._budget_error is not None:
+                    await add_advice(self._mesh, self._run_id, budget_usd, self._budget_error)
             state = "done" if self._budget_error is None else "stopped"
         except asyncio.CancelledError:
             state = "stopped"
@@ -203,7 +205,9 @@ class Optimizer:
         if (stop := self._budget_error) is not None and not (has_limit and self._is_own(stop)):
             if self._request.budget_usd is not None and run_of(stop) == self._run_id:
                 advice = "it did not cover one pass of the unchanged program: raise it"
-                raise BudgetUsedUp(f"{stop}; {advice}", run_id=self._run_id) from None
+                raise BudgetUsedUp(
+                    f"{stop}; {advice}", run_id=self._run_id, advised_budget_usd=stop.advised_budget_usd
+                ) from None
             raise stop
         return self._result(self._verdict())
 
@@ -687,6 +691,7 @@ class Optimizer:
             seconds=self._clock() - self._started,
             run=None if self._history is None else self._run_id,
             complete=self._budget_error is None,
+            advised_budget_usd=None if self._budget_error is None else self._budget_error.advised_budget_usd,
             spent=self._runner.spent,
             mixed=self._runner.mixed(),
             cached=self._runner.cached,

@@ -58,6 +58,7 @@ class OptimizationResult(msgspec.Struct, frozen=True, kw_only=True):
     train, examples: the sizes of the demo source and the scoring set.
     evaluated: program runs, excluding resumed ones. cached: rows with a response from a cache.
     complete: False if it was stopped early, for example by its dollar budget.
+    advised_budget_usd: if its own budget stopped it, the one with which to resume it.
     spent: on mesh models, by all trials; None if there was no request.
     run: the run id, if it was saved.
     save_error: why autosave failed; `run` is then None.
@@ -91,6 +92,7 @@ class OptimizationResult(msgspec.Struct, frozen=True, kw_only=True):
     trade_offs: list[TradeOff] = []
     kinds: dict[str, TradeOff] = {}
     cached: int = 0
+    advised_budget_usd: float | None = None
 
     def to_json(self) -> dict[str, Any]:
         """Return the output of `meshnode optimize --json`, plus "saved_program" for a DSPy program.
@@ -121,6 +123,8 @@ class OptimizationResult(msgspec.Struct, frozen=True, kw_only=True):
             value["kinds"] = msgspec.to_builtins(self.kinds)
         if self.run is not None:
             value["run"] = self.run
+        if self.advised_budget_usd is not None:
+            value["advised_budget_usd"] = self.advised_budget_usd
         if self.save_error is not None:
             value["save_error"] = self.save_error
         if self.spent is not None:

@@ -10,7 +10,7 @@ from meshnode import recovery
 from meshnode.core.text import json_text
 from meshnode.core.text.redaction import hide_in_text
 from meshnode.core.user_types import contents_of
-from meshnode.errors import MeshError
+from meshnode.errors import BudgetUsedUp, MeshError
 
 
 def to_json(value: Any) -> bytes:
@@ -26,6 +26,14 @@ def json_response(value: Any, status: int = 200) -> Response:
 def error_body(code: str, message: str, reason: str = "") -> dict[str, Any]:
     """Build the body of an error response, or the last line of a failed stream, with secrets redacted."""
     return {"error": {"code": code, "message": hide_in_text(message), **({"reason": reason} if reason else {})}}
+
+
+def run_error_body(error: MeshError) -> dict[str, Any]:
+    """Like `error_body`, for the error that ended a run. That of a run's own budget says how to continue."""
+    body = error_body(error.code, str(error))
+    if isinstance(error, BudgetUsedUp) and error.run_id:
+        body["error"] |= {"run_id": error.run_id, "advised_budget_usd": error.advised_budget_usd}
+    return body
 
 
 def error_response(code: str, message: str, status: int, *, retry_after_s: float = 0.0, reason: str = "") -> Response:

@@ -166,15 +166,19 @@ class SqlCopies(sql.SqlRuns):
         run_ids: Sequence[str],
         numbers: Sequence[int],
         summary: Callable[[Mapping[int, bytes], Checkpoint | None], T],
+        optional: Sequence[int] = (),
     ) -> dict[str, T]:
-        """Apply `summary` to some parts and the last checkpoint of each of a few hundred runs that has those parts."""
+        """Apply `summary` to some parts and the last checkpoint of each of a few hundred runs that has those parts.
+
+        optional: further parts, which a run may lack.
+        """
         parts, checkpoints = sql._parts.c, sql._checkpoints.c
 
         def summarize(connection: Connection) -> dict[str, T]:
             found: dict[str, dict[int, bytes]] = {}
             query = sa.select(parts.run_id, parts.number, parts.data).with_for_update(read=True)
             for run_id, number, data in connection.execute(
-                query.where(parts.run_id.in_(run_ids), parts.number.in_(numbers))
+                query.where(parts.run_id.in_(run_ids), parts.number.in_([*numbers, *optional]))
             ):
                 found.setdefault(run_id, {})[number] = bytes(data)
             states = sa.select(checkpoints.run_id, checkpoints.step, checkpoints.state).order_by(checkpoints.step)
@@ -183,7 +187,7 @@ class SqlCopies(sql.SqlRuns):
             return {
                 run_id: summary(stored | sql_chunks.unpack(connection, run_id, "parts", stored), last.get(run_id))
                 for run_id, stored in found.items()
-                if len(stored) == len(numbers)
+                if stored.keys() >= set(numbers)
             }
 
         return self._run(summarize)

@@ -6,7 +6,9 @@ import re
 import shlex
 from collections.abc import Sequence
 
-_SUGGESTION = re.compile(r"`meshnode (?:runs (?:status|wait|resume|cancel|pause|delete|show|list)\b|logs [^-])[^`]*`")
+_SUGGESTION = re.compile(
+    r"`meshnode (?:runs (?:status|wait|resume|cancel|pause|delete|show|list)\b|logs [^-]|models limit )[^`]*`"
+)
 _mesh_flags: list[str] = []
 
 
@@ -16,7 +18,7 @@ def set_mesh_flags(flags: Sequence[str]) -> None:
 
 
 def with_mesh_flags(message: str) -> str:
-    """Add those flags to each suggested command about runs that lacks them."""
+    """Add those flags to each suggested command about runs or limits that lacks them."""
 
     def complete(found: re.Match[str]) -> str:
         return found[0] if _mesh_flags[0] in found[0].split() else f"{found[0][:-1]} {shlex.join(_mesh_flags)}`"

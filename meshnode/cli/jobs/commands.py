@@ -23,6 +23,7 @@ from meshnode.cli.common.warning_output import warn_of_input
 from meshnode.cli.connection.flags import mesh_options, no_mesh_option
 from meshnode.cli.connection.http_client import UPLOAD_S, get, post_lines
 from meshnode.cli.connection.mesh_connection import MeshConnection
+from meshnode.cli.jobs.continuation import RepeatableCommand
 from meshnode.cli.jobs.output import follow_log, print_local_log, wait_for_job
 from meshnode.cli.jobs.reuse import with_checked_reuse
 from meshnode.cli.jobs.sweeps import print_member_warnings, print_sweep, wait_for_sweep
@@ -37,7 +38,7 @@ if TYPE_CHECKING:
     from meshnode.jobs.request import Package
 
 
-@click.command(context_settings={"allow_interspersed_args": False})
+@click.command(cls=RepeatableCommand, context_settings={"allow_interspersed_args": False})
 @click.argument("command", nargs=-1, required=True, type=click.UNPROCESSED, metavar="SCRIPT [ARGS]...")
 @click.option("--name", metavar="NAME", help="A name for the job, to use instead of its id.")
 @click.option(

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import gc
 import os
-import shlex
 import signal
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -18,11 +17,12 @@ from meshnode.cli.common.output import print_status
 from meshnode.cli.common.warning_output import print_warning
 from meshnode.cli.connection.flags import mesh_options, no_mesh_option
 from meshnode.cli.connection.mesh_connection import MeshConnection
+from meshnode.cli.jobs.continuation import RepeatableCommand, command_line, continuation
 from meshnode.cli.jobs.reuse import print_reuse
 from meshnode.core.run_warnings import listen_for_warnings, warn
 from meshnode.core.text.counts import counted
 from meshnode.core.text.money import dollars, explain_unconfirmed, plus_unconfirmed
-from meshnode.errors import AppError, BudgetUsedUp, JoinError, MeshError, NoLeader, Unreachable
+from meshnode.errors import AppError, JoinError, MeshError, NoLeader, Unreachable
 
 if TYPE_CHECKING:
     from meshnode.evaluation.results import Spent
@@ -31,20 +31,9 @@ if TYPE_CHECKING:
 
 _LEAD = "meshnode: "
 _REPEATED_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGPIPE)  # the others may dump core
-_TYPED = "meshnode.exec.typed"
 
 
-class _RepeatableCommand(click.Command):
-    """Remembers its arguments as they were typed, for `_command_line`."""
-
-    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        """Parse as usual."""
-        values, _, given = self.make_parser(ctx).parse_args(list(args))
-        ctx.meta[_TYPED] = {one.name: values[str(one.name)] for one in given}
-        return super().parse_args(ctx, args)
-
-
-@click.command("exec", cls=_RepeatableCommand, context_settings={"allow_interspersed_args": False})
+@click.command("exec", cls=RepeatableCommand, context_settings={"allow_interspersed_args": False})
 @click.argument("words", nargs=-1, required=True, type=click.UNPROCESSED, metavar="-- COMMAND [ARGS]...")
 @budget_option(description="Stop the command before its new model requests cost more than this.")
 @click.option(
@@ -68,34 +57,29 @@ def exec_command(words: tuple[str, ...], proxy: bool, node: MeshConnection, **op
     """
     with _quick_imports():
         import meshnode.storage.sql_copies  # noqa: F401 - the node would import it a moment later
-        from consensus.machines.ledger import NANO
         from meshnode.cli.connection.temporary_node import run_on_temporary_node
         from meshnode.evaluation.spending import spent_on
         from meshnode.jobs.local_command import LocalCommand
-        from meshnode.models.limits.budget_refusals import take_refusals
 
         if proxy:
             from meshnode.jobs.proxy.server import VendorProxy
 
     command, budget_usd = LocalCommand(words), options["budget_usd"]
     vendor_proxy = VendorProxy(options["direct"], warn) if proxy else None
-    on_reuse, line_with_proxy = partial(print_reuse, lead=_LEAD), _command_line(proxy=True)
+    on_reuse, line_with_proxy = partial(print_reuse, lead=_LEAD), command_line(proxy=True)
 
-    async def execute(temporary: Node) -> tuple[JobResult, Spent | None, MeshError | None, float]:
+    async def execute(temporary: Node) -> tuple[JobResult, Spent | None, MeshError | None]:
         with listen_for_warnings(partial(print_warning, lead=_LEAD)):
             job, error = await temporary.jobs.run_in_place(
                 command, options, _say, on_reuse=on_reuse, proxy=vendor_proxy, line_with_proxy=line_with_proxy
             )
         if error is not None and not command.has_started:
             raise error
-        is_own_budget = isinstance(error, BudgetUsedUp) and error.run_id == job.run_id
-        refusals = await take_refusals(temporary.mesh, job.run_id) if is_own_budget else ()
-        needed_usd = max((one.need / NANO for one in refusals), default=0.0)
-        return await job.result(), await spent_on(temporary.mesh, job.run_id), error, needed_usd
+        return await job.result(), await spent_on(temporary.mesh, job.run_id), error
 
     config = node.optional_mesh_config(use_local_nodes=True)
     try:
-        result, spent, error, needed_usd = run_on_temporary_node(config, execute, log_format="text")
+        result, spent, error = run_on_temporary_node(config, execute, log_format="text")
     except (JoinError, NoLeader, Unreachable) as problem:
         if command.has_started or not config.seeds:
             raise
@@ -109,7 +93,8 @@ def exec_command(words: tuple[str, ...], proxy: bool, node: MeshConnection, **op
         _say(f"error: {error}")  # any other is only the command's own exit code
     has_responses = result.replay.recorded or result.replay.requested
     if command.ending is None or (command.is_interrupted and (command.ending.code or command.signal) and has_responses):
-        _print_continuation(result, budget_usd, needed_usd)
+        introduction, line = continuation(result.run, error, needs_option=result.needs_option)
+        _say(f"{introduction}:\n{line}")
     if command.signal in _REPEATED_SIGNALS:  # so that a calling shell reacts as it would without meshnode
         signal.signal(command.signal, signal.SIG_DFL)
         os.kill(os.getpid(), command.signal)
@@ -145,25 +130,3 @@ def _report(result: JobResult, spent: Spent | None, budget_usd: float | None) ->
     limit = "with no budget" if budget_usd is None else f"of {dollars(budget_usd)}"
     new = counted(replay.requested, "new response")
     _say(f"run {result.run}: {new}{replayed}{masked}; spent {cost} {limit}")
-
-
-def _print_continuation(result: JobResult, budget: float | None, needed_usd: float) -> None:
-    """Print the command that continues a run. needed_usd: for its next request."""
-    changes, how = {"reuse": result.run}, "" if budget is None else " with the same budget for new requests"
-    if budget is not None and needed_usd > budget:
-        changes["budget_usd"] = f"{float(f'{2 * needed_usd:.1g}'):.9f}".rstrip("0").rstrip(".")
-        how = " with a larger budget, because the next request needs it"
-    elif result.needs_option:
-        how = " once you add the option that the error names"
-    _say(f"this replays its responses for free, and continues{how}:\n{_command_line(**changes)}")
-
-
-def _command_line(**changes: str | bool) -> str:
-    """Return the present command line, with other values for some options, which are given by parameter name."""
-    context, flags = click.get_current_context(), list[str]()
-    values = context.meta[_TYPED] | changes
-    for option in context.command.params:
-        if isinstance(option, click.Option) and option.name in values:
-            for value in values[option.name] if option.multiple else [values[option.name]]:
-                flags += option.opts[:1] if option.is_flag else [option.opts[0], value]
-    return shlex.join(["meshnode", "exec", *flags, "--", *values["words"]])

@@ -19,11 +19,12 @@ from meshnode.cli.common.output import print_status, result_stream
 from meshnode.cli.common.warning_output import input_warnings, warn_of_input
 from meshnode.cli.connection.mesh_connection import MeshConnection
 from meshnode.cli.connection.temporary_node import run_on_temporary_node
+from meshnode.cli.jobs.continuation import continuation
 from meshnode.cli.jobs.output import finish_job, write_output
 from meshnode.cli.jobs.reuse import print_reuse
 from meshnode.core.config.vendors import VENDORS
 from meshnode.core.run_warnings import listen_for_warnings
-from meshnode.errors import MeshError
+from meshnode.errors import BudgetUsedUp, MeshError
 from meshnode.evaluation.spending import spent_on
 from meshnode.jobs.api import download
 from meshnode.jobs.request import Package
@@ -72,6 +73,9 @@ def run_here(packed: Package, node: MeshConnection, out: Path | None, *, as_json
     if is_interrupted := error is not None and stop.is_set():
         outcome["status"] = "cancelled"
     advice = f"keep its responses with `meshnode submit --here --reuse {result['run']} …`"
+    if isinstance(error, BudgetUsedUp):
+        introduction, line = continuation(str(result["run"]), error)
+        advice = f"{introduction}: `{line}`"
     finish_job(result | outcome, saved, advice, as_json=as_json, code=130 if is_interrupted else None)
 
 

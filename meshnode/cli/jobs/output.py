@@ -150,18 +150,23 @@ def wait_for_job(
     if status["status"] == "failed" and not shows_log and not as_json:
         tail = get(node, f"/jobs/{run}/log?offset=-4000")["text"]
         write_output("".join(tail.splitlines(keepends=True)[-20:]), sys.stderr)
-    advice = {
-        "failed": f"after fixing it, keep its responses with `meshnode submit --reuse {run} …`",
-        "paused": resume_advice(run),
-    }.get(status["status"], "")
-    shown = ("status", "reason", "score", "spent_usd", "unconfirmed_usd", "spend_lacks")
+    advice = ""
+    if status["status"] == "failed":
+        advice = f"after fixing it, keep its responses with `meshnode submit --reuse {run} …`"
+    elif status["status"] == "paused" and ("pause" in status or not result.get("needs_option")):
+        advice = resume_advice(status)
+    shown = ("status", "reason", "score", "spent_usd", "unconfirmed_usd", "spend_lacks", "pause")
     outcome = {name: status.get(name) for name in shown}
-    finish_job(result | outcome, saved, "" if result.get("needs_option") else advice, as_json=as_json)
+    finish_job(result | outcome, saved, advice, as_json=as_json)
 
 
-def resume_advice(run: str) -> str:
+def resume_advice(status: Mapping[str, Any]) -> str:
     """Say how to continue a paused job or sweep."""
-    return f"continue with `meshnode runs resume {run}`; if its budget is used up, add --budget-usd with a higher total"
+    if status.get("pause"):
+        return str(status["pause"]["advice"])
+    from meshnode.detached.pauses import PauseCause, plain_pause  # a slow import, only for a node of an earlier release
+
+    return plain_pause(status["run"], PauseCause.UNKNOWN).advice
 
 
 def save_results(result: Mapping[str, Any], node: MeshConnection, out: Path) -> dict[str, Path]:

@@ -25,7 +25,7 @@ def get_sweep(sweep: str, node: MeshConnection) -> Any:
     return get(node, f"/sweeps/{sweep}", timeout_s=UPLOAD_S)
 
 
-def print_sweep(table: dict[str, Any], *, as_json: bool) -> None:
+def print_sweep(table: dict[str, Any], *, as_json: bool, with_advice: bool = True) -> None:
     """Print a sweep's table, and why members have failed, paused or are in doubt."""
     print_member_warnings(table)
     if as_json:
@@ -58,6 +58,8 @@ def print_sweep(table: dict[str, Any], *, as_json: bool) -> None:
             runs.setdefault(one["reason"], []).append(one["run"])
     for reason, affected in list(runs.items())[:MAX_REASONS]:
         print_status(f"{_name_runs(affected)}: {reason}")
+    if with_advice and table.get("pause"):
+        print_status(resume_advice(table))
 
 
 def print_member_warnings(table: dict[str, Any]) -> None:
@@ -90,13 +92,13 @@ def wait_for_sweep(sweep: str, node: MeshConnection, out: Path | None, *, as_jso
             ended = f"{counts['members'] - counts['active']} of {counts['members']} jobs have ended"
             print_status("; ".join(filter(None, (ended, counts["reason"]))))
         shown = counts
-    print_sweep(table := get_sweep(sweep, node), as_json=as_json)
+    print_sweep(table := get_sweep(sweep, node), as_json=as_json, with_advice=False)
     is_saved = out is None or _save(table, node, out)
     missing = table.get("missing", 0)  # an earlier release does not know
     if left := missing + sum(one["status"] != "done" for one in table["members"]):
         advice = f"`meshnode logs RUN` has a job's output, and `meshnode submit --reuse {sweep} …` keeps the responses"
         if table["status"] == "paused" and not missing:
-            advice = resume_advice(sweep)
+            advice = resume_advice(table)
         if table.get("unconfirmed_usd"):
             print_status(explain_unconfirmed(table["unconfirmed_usd"]))
         print_status(f"error: {left} of {len(table['members']) + missing} jobs did not succeed; {advice}")

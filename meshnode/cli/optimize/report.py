@@ -9,6 +9,7 @@ from meshnode.cli.common.output import failure_pairs, print_json, print_pairs, p
 from meshnode.cli.common.warning_output import mark_as_shown, print_warning, print_warnings
 from meshnode.cli.optimize.costs import print_trade_offs, target_pairs
 from meshnode.cli.optimize.result_file import write_state
+from meshnode.cli.runs.resume_hint import resume_hint
 from meshnode.core.text.counts import counted
 
 ROWS = 20  # rows in the trial table
@@ -30,10 +31,11 @@ def report(result: dict[str, Any], out: Path | None, *, as_json: bool) -> None:
         result.get("base_state", result["state"]) if why else result["state"], out, result.pop("saved_program", None)
     )
     if result.get("complete") is False:
-        hint = f"continue with --resume {result.get('run')} and a higher --budget-usd"
+        budget_usd = result.get("advised_budget_usd")
+        hint = f"; {resume_hint(result['run'], budget_usd)}" if budget_usd and result.get("run") else ""
         trials = counted(len(result["trials"]), "trial")
         best = "the best of them" if result["best"] else "the unchanged program"
-        print_status(f"the budget was used up after {trials}, and {best} is kept; {hint}")
+        print_status(f"the budget was used up after {trials}, and {best} is kept{hint}")
     print_warnings(result)
     if is_retrieval(result["state"].get("demos")):
         print_status(f"note: {RETRIEVAL_NOTICE}")

@@ -349,7 +349,7 @@ def _report_unfinished(status: dict[str, Any], best: dict[str, Any] | None, *, o
     if as_json:
         print_json(status | (best or {}))
         return
-    print_run_status(status, as_json=False)
+    print_run_status(status, as_json=False, with_advice=False)  # the error that follows has it
     if best is not None:
         trial = f"trial {best['best']}, score {best['score']:.2f} (base {best['base_score']:.2f})"
         print_pairs({"best state": f"{trial}, " + ("write it with --out STATE.json" if out is None else f"in {out}")})

@@ -10,6 +10,7 @@ from contextlib import contextmanager
 import click
 
 from meshnode.cli.common.output import print_status
+from meshnode.core.budget_advice import advised_budget, budget_argument
 from meshnode.core.legacy_errors import run_of
 from meshnode.errors import BudgetUsedUp, Unreachable
 
@@ -21,12 +22,12 @@ def with_resume_hint(run: Callable[[], str | None]) -> Iterator[None]:
         yield
     except KeyboardInterrupt:
         if (run_id := run()) is not None:
-            print_status(f"stopped; {_hint(run_id, needs_budget=False)}")
+            print_status(f"stopped; {resume_hint(run_id)}")
         raise
     except (BudgetUsedUp, Unreachable) as error:
         if (run_id := run()) is None:
             raise
-        hint = _hint(run_id, needs_budget=isinstance(error, BudgetUsedUp) and run_of(error) == run_id)
+        hint = resume_hint(run_id, _next_budget(run_id, error) if isinstance(error, BudgetUsedUp) else None)
         raise type(error)(f"{error}{'' if str(error).endswith('?') else ';'} {hint}") from None
 
 
@@ -40,11 +41,27 @@ def resume_command(arguments: Sequence[str], run: str, without: Collection[str] 
     return shlex.join([*words, "--resume", run])
 
 
-def _hint(run: str, *, needs_budget: bool) -> str:
-    """needs_budget: with the same budget, the run would stop again immediately."""
-    context, more = click.get_current_context(), " --budget-usd MORE" if needs_budget else ""
+def resume_hint(run: str, budget_usd: float | None = None) -> str:
+    """Say how to resume a run of the present command. budget_usd: replaces its budget."""
+    context = click.get_current_context()
+    more = f" --budget-usd {budget_argument(budget_usd)}" if budget_usd else ""
     if context.command.name == "eval" and any(len(context.params[name]) > 1 for name in ("models", "states")):
         return f"to resume it, repeat the command with only its own --model and --state, and --resume {run}{more}"
-    # In `optimize`, --budget is not a spelling of --budget-usd.
-    budget = next((one.opts for one in context.command.params if needs_budget and "--budget-usd" in one.opts), [])
+    option = _budget_option()
+    budget = option.opts if option and budget_usd else []
     return f"resume with: {resume_command(sys.argv[1:], run, ['--repeat', *budget])}{more}"
+
+
+def _next_budget(run: str, error: BudgetUsedUp) -> float | None:
+    """Return the budget to resume with, or None if the run's own has not stopped it."""
+    if run_of(error) != run:
+        return None
+    option = _budget_option()
+    given_usd = option and click.get_current_context().params.get(str(option.name))
+    # A node of an earlier release gives no advice.
+    return error.advised_budget_usd or (advised_budget(given_usd) if given_usd else None)
+
+
+def _budget_option() -> click.Parameter | None:
+    """Return the present command's --budget-usd. In `optimize`, --budget is not a spelling of it."""
+    return next((one for one in click.get_current_context().command.params if "--budget-usd" in one.opts), None)

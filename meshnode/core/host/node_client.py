@@ -99,6 +99,7 @@ def error_from_json(value: Any, status: int) -> MeshError:
     received = error_of(str(error.get("code")), str(error.get("message")), reason=str(error.get("reason", "")))
     if isinstance(received, BudgetUsedUp):
         received.run_id = str(error.get("run_id", ""))
+        received.advised_budget_usd = error.get("advised_budget_usd")
     if received.code != "unauthorized":
         return received
     accepts_key = reason_of(received) == Reason.READ_KEY_ACCEPTED

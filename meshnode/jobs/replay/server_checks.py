@@ -26,6 +26,7 @@ from meshnode.models.limits.price_list import find_listed
 from meshnode.models.request_types import Answer, Call
 from meshnode.models.service import Models
 from meshnode.programs.tasks.run_context import JobSizes
+from meshnode.recovery import Reason
 
 MODEL_HOST = re.compile(
     r"(?:aiplatform\.googleapis\.com|\.(?:openai|ai)\.azure\.com|(?:router|api-inference)\.huggingface\.co)$"
@@ -125,4 +126,5 @@ def _listens(port: int, gateway: str) -> bool:
 async def budget_refusal(models: Models, reason: str, call: Call) -> Answer:
     """Return an error response if a budget applies to a request's sender, and otherwise an empty one."""
     limited = await models.limits.rules(accounts_of(call), is_paid=True)
-    return limit_error(reason) if any(rules.money for _, rules in limited) else Answer(204, b"")
+    has_budget = any(rules.money for _, rules in limited)
+    return limit_error(reason, reason=Reason.UNMETERED_REQUEST) if has_budget else Answer(204, b"")

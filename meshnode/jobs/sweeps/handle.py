@@ -13,6 +13,7 @@ from consensus.machines.ledger import NANO
 from consensus.machines.runs import ACTIVE, UNFINISHED, RunRecord, Status, member_id, member_number
 from meshnode.detached.api import DetachedRuns
 from meshnode.detached.messages import LiveProgress
+from meshnode.detached.pauses import pause_of, sweep_pause
 from meshnode.detached.status import catch_up, poll_owner, status_of
 from meshnode.errors import InvalidInput, MeshError, MeshTimeout
 from meshnode.evaluation.results import Spent
@@ -78,6 +79,7 @@ class SweepHandle:
             unconfirmed_usd=sum(one.unconfirmed_usd for one in spent.values()),
             missing=missing,
             reason=reason,
+            pause=sweep_pause(self.id, [one.pause for one in members if one.pause]),
         )
 
     async def wait(self, timeout_s: float | None = None) -> SweepStatus:
@@ -193,7 +195,8 @@ class SweepHandle:
             checkpoints = (await job._read("history", -1)).checkpoints if state.attempts else []
         except MeshError as error:
             return error
-        return report_of(spec, state, checkpoints[0] if checkpoints else None)
+        pause = (await job._stored_status()).pause if record.status == "paused" else None
+        return report_of(spec, state, checkpoints[0] if checkpoints else None, pause)
 
     def _row(
         self,
@@ -205,7 +208,9 @@ class SweepHandle:
         status = status_of(self._mesh, record, polled, None, spent, self._detached.kind_of(record))
         cost = None if spent is None or (spent.unpriced_calls and not spent.usd) else spent.usd
         if isinstance(report, MeshError):
-            return SweepMember(run=record.run_id, status=status.status, reason=str(report), cost_usd=cost)
+            return SweepMember(
+                run=record.run_id, status=status.status, reason=str(report), cost_usd=cost, pause=status.pause
+            )
         is_done = record.status == "done"  # otherwise the last evaluation may be only a baseline
         return SweepMember(
             run=record.run_id,
@@ -218,6 +223,7 @@ class SweepHandle:
             seconds=report.seconds,
             host=report.host,
             warnings=report.warnings,
+            pause=pause_of(record, report.pause),
         )
 
 

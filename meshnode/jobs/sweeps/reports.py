@@ -11,6 +11,8 @@ import msgspec
 from consensus.machines.runs import Copy, RunRecord
 from meshnode.detached.api import DetachedRuns
 from meshnode.detached.messages import LiveProgress
+from meshnode.detached.pauses import Pause
+from meshnode.detached.stored_status import STATUS_PART, decode_status
 from meshnode.errors import MeshError, StorageError, UnknownMethod, Unreachable
 from meshnode.jobs import parts
 from meshnode.mesh import Caller, Mesh, Request
@@ -32,6 +34,7 @@ class MemberReport(msgspec.Struct, frozen=True):
     warning: str
     is_free: bool
     warnings: list[str] = []
+    pause: Pause | None = None
 
 
 class Reports(msgspec.Struct, frozen=True):
@@ -51,12 +54,14 @@ class ReadMembers(Request[Reports], array_like=True, frozen=True):
     run_ids: list[str]
 
 
-def report_of(spec: parts.JobSpec, state: parts.JobState, checkpoint: Checkpoint | None) -> MemberReport:
+def report_of(
+    spec: parts.JobSpec, state: parts.JobState, checkpoint: Checkpoint | None, pause: Pause | None
+) -> MemberReport:
     """Summarize a stored job."""
     score, source = ScoreHistory.load(checkpoint).final_score()
     is_free = state.attempts <= 1 and not state.replay.requested
     return MemberReport(
-        spec.values, score, source, round(state.seconds, 1), state.host, state.warning, is_free, state.warnings
+        spec.values, score, source, round(state.seconds, 1), state.host, state.warning, is_free, state.warnings, pause
     )
 
 
@@ -65,13 +70,16 @@ def serve_reports(mesh: Mesh, detached: DetachedRuns) -> None:
 
     def summarize(stored: Mapping[int, bytes], checkpoint: Checkpoint | None) -> MemberReport:
         spec = msgspec.json.decode(stored[parts.SPEC], type=parts.JobSpec)
-        return report_of(spec, msgspec.json.decode(stored[parts.STATE], type=parts.JobState), checkpoint)
+        state = msgspec.json.decode(stored[parts.STATE], type=parts.JobState)
+        return report_of(spec, state, checkpoint, decode_status(stored.get(STATUS_PART)).pause)
 
     async def read(message: ReadMembers, _caller: Caller) -> Reports:
         if (await detached.store.identify()).id != message.store:
             raise StorageError("this node now uses another run store")
         wanted = (parts.SPEC, parts.STATE)
-        stored = await detached.store.call(lambda copies: copies.summarize(message.run_ids, wanted, summarize))
+        stored = await detached.store.call(
+            lambda copies: copies.summarize(message.run_ids, wanted, summarize, [STATUS_PART])
+        )
         progress = detached.ownership.progress
         return Reports(stored, {run_id: progress[run_id] for run_id in message.run_ids if run_id in progress})
 

@@ -9,6 +9,7 @@ import msgspec
 
 from consensus.machines.runs import Status
 from meshnode.core.text.csv_text import csv_line
+from meshnode.detached.pauses import Pause
 from meshnode.jobs.files import save_files
 from meshnode.jobs.reader import ResultFile
 from meshnode.jobs.sweeps.grid import folder_names
@@ -34,6 +35,7 @@ class SweepMember(msgspec.Struct, frozen=True, kw_only=True):
     seconds: float = 0.0
     host: str = ""
     warnings: list[str] = []
+    pause: Pause | None = None
 
 
 class SweepStatus(msgspec.Struct, frozen=True, kw_only=True):
@@ -41,6 +43,7 @@ class SweepStatus(msgspec.Struct, frozen=True, kw_only=True):
 
     missing: how many members have not been submitted, and `reason` then says whether they still may be.
     unconfirmed_usd: see `Spent`. It includes what a crash has left unattributed to a member.
+    pause: while members are paused, the cause of one, and the advice for all.
     """
 
     run: str
@@ -53,6 +56,7 @@ class SweepStatus(msgspec.Struct, frozen=True, kw_only=True):
     unconfirmed_usd: float = 0.0
     missing: int = 0
     reason: str = ""
+    pause: Pause | None = None
 
     def folders(self) -> dict[str, str]:
         """Return the name of each member's results folder, by run id."""

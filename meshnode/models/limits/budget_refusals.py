@@ -1,16 +1,20 @@
-"""Remembers which budget rejected a run's request, so that the paused run can resume once that budget has room."""
+"""Remembers which budget rejected a run's request, for the run's advice and its automatic resumption."""
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Awaitable, Callable
-from typing import Any, ClassVar
+from typing import Any, ClassVar, NamedTuple
 
 import msgspec
 
 from channels.transport import ChannelName
-from consensus.machines.ledger import Per
+from consensus.machines.ledger import NANO, Per
+from meshnode.core.budget_advice import advised_budget, budget_argument
 from meshnode.core.fan_out import alive_peers, request_all
-from meshnode.mesh import Mesh, Request
+from meshnode.errors import MeshError
+from meshnode.mesh import Caller, Mesh, Request
+from meshnode.models.limits.user_accounts import COPY_SUFFIX
 
 MAX_RUNS = 1024
 REQUEST_TIMEOUT_S = 2.0
@@ -25,21 +29,38 @@ class BudgetRoom(msgspec.Struct, frozen=True):
 
 
 class BudgetRefusal(msgspec.Struct, frozen=True):
-    """A budget that could not cover a request. need: the request's reservation. room: its state at that time."""
+    """A budget that could not cover a request.
+
+    need: the least reservation that is worth another try. room: the budget's state at that time. reservation: the
+    largest of the refused requests, with their own output limits.
+    """
 
     account: str
     need: int
     room: BudgetRoom | None
+    reservation: int = 0
 
 
-class TakeBudgetRefusal(Request[tuple[str, int] | None], array_like=True, frozen=True):
-    """Request for the account that last rejected a run on a node, and the amount needed. The node then forgets it."""
+class _Refused(NamedTuple):
+    """One node's part of a `BudgetRefusal`."""
+
+    account: str
+    need: int
+    reservation: int = 0
+
+
+class TakeBudgetRefusal(Request[tuple[Any, ...] | None], array_like=True, frozen=True):
+    """Request for the last rejection of a run on a node, which then forgets it.
+
+    with_reservation: earlier releases send and accept only the other two fields.
+    """
 
     command: ClassVar[str] = "mesh.models.budget.refusal"
     channel: ClassVar[ChannelName] = "coordination"
-    reply: ClassVar[Any] = tuple[str, int] | None
+    reply: ClassVar[Any] = _Refused | None
 
     run_id: str
+    with_reservation: bool = False
 
 
 class GetBudgetRoom(Request[BudgetRoom | None], array_like=True, frozen=True):
@@ -58,16 +79,23 @@ class BudgetRefusals:
     def __init__(self, mesh: Mesh, period: Callable[[str, Per], Awaitable[int]]) -> None:
         self._mesh = mesh
         self._period = period
-        self._by_run: dict[str, tuple[str, int]] = {}
-        mesh.serve(TakeBudgetRefusal, lambda request, _: self._by_run.pop(request.run_id, None))
+        self._by_run: dict[str, _Refused] = {}
+        mesh.serve(TakeBudgetRefusal, self._take)
         mesh.serve(GetBudgetRoom, lambda request, _: self._room(request.account))
 
-    def add(self, run_id: str, account: str, need: int) -> None:
-        """Record that an account's budget rejected a run's request."""
+    def add(self, run_id: str, account: str, need: int, reservation: int = 0) -> None:
+        """Record that an account's budget rejected a run's request. See `BudgetRefusal`."""
+        earlier = self._by_run.get(run_id)
+        if earlier is not None and earlier.account == account:
+            reservation = max(reservation, earlier.reservation)
         if run_id:
-            self._by_run[run_id] = account, need
+            self._by_run[run_id] = _Refused(account, need, reservation)
         if len(self._by_run) > MAX_RUNS:
             del self._by_run[next(iter(self._by_run))]
+
+    def _take(self, request: TakeBudgetRefusal, _caller: Caller) -> tuple[Any, ...] | None:
+        refused = self._by_run.pop(request.run_id, None)
+        return refused if refused is None or request.with_reservation else refused[:2]
 
     async def _room(self, account: str) -> BudgetRoom | None:
         machine = self._mesh.state.machine
@@ -79,12 +107,33 @@ class BudgetRefusals:
 
 
 async def take_refusals(mesh: Mesh, run_id: str) -> list[BudgetRefusal]:
-    """Collect from all nodes the budgets that rejected a run's requests. Raises MeshError."""
-    responses = await request_all(mesh, alive_peers(mesh), TakeBudgetRefusal(run_id), timeout_s=REQUEST_TIMEOUT_S)
+    """Collect from all nodes the budgets that rejected a run's requests. Empty if they are unavailable."""
+    request = TakeBudgetRefusal(run_id, with_reservation=True)
     needs: dict[str, int] = {}
-    for account, need in filter(None, responses.replies.values()):
-        needs[account] = max(need, needs.get(account, 0))
-    return [BudgetRefusal(account, need, await _room(mesh, account)) for account, need in needs.items()]
+    reservations: dict[str, int] = {}
+    try:
+        responses = await request_all(mesh, alive_peers(mesh), request, timeout_s=REQUEST_TIMEOUT_S)
+        for account, need, reservation in filter(None, responses.replies.values()):
+            needs[account] = max(need, needs.get(account, 0))
+            reservations[account] = max(need, reservation, reservations.get(account, 0))
+        return [BudgetRefusal(one, need, await _room(mesh, one), reservations[one]) for one, need in needs.items()]
+    except MeshError:
+        return []
+
+
+def advised_limit(limit: int, left: int, reservation: int) -> float:
+    """Return `advised_budget`, in dollars, for a budget of the ledger, in nanodollars."""
+    return advised_budget(limit / NANO, spent_usd=(limit - left) / NANO, reservation_usd=reservation / NANO)
+
+
+def limit_command(account: str, budget_usd: float, per: Per) -> str:
+    """Return the command, in backticks, that sets the budget of an account which is not a run's."""
+    scope, _, name = account.removesuffix(COPY_SUFFIX).partition(" ")
+    budget = budget_argument(budget_usd) + ("" if per == "ever" else f"/{per}")
+    if scope == "node":  # the command's --node selects the node to contact
+        return f'`POST /models/limits {{"node": "{name}", "budget": "{budget}"}}`'
+    flag = "" if scope == "model" else f"--{scope} "
+    return f"`meshnode models limit {flag}{shlex.quote(name)} --budget {budget}`"
 
 
 async def has_room(mesh: Mesh, refusal: BudgetRefusal) -> bool:

@@ -17,9 +17,12 @@ from consensus.machines.composite import Machine
 from consensus.machines.ledger import NANO, NONE, Limit, Rules
 from consensus.machines.run_accounts import account_of_run as account_of_run
 from consensus.machines.runs import UNFINISHED, sweep_of
+from meshnode.core.budget_advice import advised_budget, budget_argument
 from meshnode.core.cleanup import uninterrupted
-from meshnode.errors import InvalidInput, MeshError
+from meshnode.core.legacy_errors import run_of
+from meshnode.errors import BudgetUsedUp, InvalidInput, MeshError
 from meshnode.mesh import Member, Mesh
+from meshnode.models.limits.budget_refusals import BudgetRefusal, take_refusals
 from meshnode.models.limits.set_limit import commit_limit
 from meshnode.models.limits.spend_records import GetSpend, SpendTotal
 from meshnode.models.limits.spend_replication import mesh_spend, replica_candidates
@@ -104,6 +107,7 @@ def budget_limit(run_id: str, budget: float) -> Limit:
 async def within_budget(mesh: Mesh, run_id: str, budget: float | None) -> AsyncIterator[None]:
     """Limit a run's model spending, earlier executions included, to `budget` dollars; None means unlimited.
 
+    If that budget ends the block, its error gets an advised budget.
     Raises InvalidInput, StorageError, NoLeader or OutcomeUnknown.
     """
     note_budget(mesh, run_id, budget is not None)
@@ -116,11 +120,38 @@ async def within_budget(mesh: Mesh, run_id: str, budget: float | None) -> AsyncI
     await commit_budget(mesh, run_id, budget, await charged_usd(mesh, run_id))
     try:
         yield
+    except BudgetUsedUp as error:
+        await add_advice(mesh, run_id, budget, error)
+        raise
     finally:
         try:
             await uninterrupted(commit_limit(mesh.state, Limit(account_of_run(run_id), NONE)))
         except MeshError as error:
             log.warning("could not remove the budget of a finished run", run=run_id, error=str(error))
+
+
+async def add_advice(mesh: Mesh, run_id: str, budget_usd: float, error: BudgetUsedUp) -> None:
+    """Give an error the budget that continues an attached run, if that run's own budget has caused it."""
+    if run_of(error) == run_id:
+        usd = await advised_run_budget(mesh, run_id, budget_usd, error, await take_refusals(mesh, run_id))
+        error.advised_budget_usd = usd
+        error.add_note(f"continue run {run_id} with budget_usd={budget_argument(usd)}")
+
+
+async def advised_run_budget(
+    mesh: Mesh, run_id: str, budget_usd: float, error: BudgetUsedUp, refusals: Sequence[BudgetRefusal]
+) -> float:
+    """Return `advised_budget` for a run or a sweep whose budget has caused this error."""
+    own = [one for one in refusals if one.account == account_of_run(run_id)]
+    spent_usd = max(((one.room.limit - one.room.left) / NANO for one in own if one.room), default=0.0)
+    with suppress(MeshError):  # the account lacks what the run spent before it was opened
+        spent_usd = max(spent_usd, await charged_usd(mesh, run_id))
+    return advised_budget(
+        budget_usd,
+        spent_usd=spent_usd,
+        reservation_usd=max((one.reservation / NANO for one in own), default=0.0),
+        least_usd=error.advised_budget_usd or 0.0,
+    )
 
 
 async def commit_budget(mesh: Mesh, run_id: str, budget_usd: float, earlier_usd: float) -> None:

@@ -128,12 +128,13 @@ async def fitted(
         fewest = auto_cost(MIN_SAMPLE) if spec.is_auto else fewest_runs(nodes, k, request.test_share, teacher)
         if affordable < (needed := PRICED_EXAMPLES + fewest):
             wanted = "demos" if spec.is_auto else f"{k} demos"
+            enough_usd = ADVISED_MARGIN * needed * price_usd
             problem = (
                 f"a budget of {dollars(affordable * price_usd)} is too small to select {wanted}, "
-                f"and {dollars(ADVISED_MARGIN * needed * price_usd)} is enough for the smallest search"
+                f"and {dollars(enough_usd)} is enough for the smallest search"
             )
             if current_run().job is None:
-                raise BudgetUsedUp(problem, run_id=spec.account)
+                raise BudgetUsedUp(problem, run_id=spec.account, advised_budget_usd=enough_usd)
             warn(f"{problem}; the job may pause before it has a result")
         await store_runs(run, affordable)
     used, runs = await job.size(fit(affordable))

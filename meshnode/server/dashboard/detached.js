@@ -3,6 +3,7 @@
 
 const isUnfinished = (run) => ["queued", "running", "paused"].includes(run.status);
 
+const reasonWithAdvice = (run) => [run.reason, run.reason && run.pause?.advice].filter(Boolean).join("; ");
 const RUN_STATES = { done: "alive", running: "opening", paused: "paused", failed: "dead" }; // reuses the member state colors
 const PILL_STATES = { done: "good", paused: "paused", failed: "bad" };
 
@@ -60,7 +61,7 @@ function drawDetachedRuns() {
     else bar.value = run.done;
     showText(share, run.kind === "job" && run.budget ? `${Math.round((100 * (run.spent_usd ?? 0)) / run.budget)} % of the budget is spent` : "");
     setText(details, describeProgress(run));
-    showText(reason, run.reason);
+    showText(reason, reasonWithAdvice(run));
   });
   return shown;
 }
@@ -72,7 +73,10 @@ function confirmCancel(run, done) {
 
 function confirmResume(run, done) {
   const budget = make("input", { type: "number", min: "0", step: "any", placeholder: run.budget ? String(run.budget) : "none" });
-  const note = `It has spent ${usd(run.spent_usd ?? 0)}, which a new budget includes. Leave the field empty to keep the current one.`;
+  const isOwnBudget = run.pause?.cause === "own_budget";
+  if (isOwnBudget) budget.value = run.pause.advised_budget_usd;
+  const otherBudget = run.pause?.account && !isOwnBudget ? `The budget of ${run.pause.account} has paused it; ${run.pause.advice}. ` : "";
+  const note = `${otherBudget}It has spent ${usd(run.spent_usd ?? 0)}, which a new budget includes. Leave the field empty to keep the current one.`;
   const body = () => (budget.value ? { budget_usd: Number(budget.value) } : {});
   confirmAction(run, "resume", { verb: "Resume", note, dismiss: "Close", fields: [make("label", {}, "Total budget in USD ", budget)], body, done });
 }

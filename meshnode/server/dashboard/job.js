@@ -42,7 +42,7 @@ class JobPage {
     $("job-cancel").hidden = !(status && isUnfinished(status));
     $("job-actions").hidden = $("job-resume").hidden && $("job-cancel").hidden;
     $("about-reason").hidden = !status?.reason || (status.status === "done" && run.warnings?.length > 0); // it would repeat them
-    setText($("about-reason"), status?.reason ?? "");
+    setText($("about-reason"), reasonWithAdvice(status ?? {}));
     const { spent_usd: spent = run.models.reduce((sum, one) => sum + (one.cost_usd ?? 0), 0), budget, unconfirmed_usd: unconfirmed } = status ?? {};
     const isUnpriced = run.models.some((one) => one.answered && one.cost_usd === null);
     const { exit_code: code, seconds: duration, replay, receipt } = result ?? run.summary;

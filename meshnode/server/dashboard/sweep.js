@@ -21,7 +21,7 @@ function drawSweep(sweep, current) {
   $("sweep").hidden = false;
   setText($("sweep-title"), `Sweep ${sweep.name || sweep.run}`);
   drawWarnings($("sweep-warnings"), current !== sweep.run ? [] : [...new Set(sweep.members.flatMap((one) => one.warnings))]);
-  setText($("sweep-note"), `${sweep.status}${sweep.reason ? `: ${sweep.reason}` : ""} · spent ${usd(sweep.spent_usd)}${sweep.unconfirmed_usd ? ` (plus ${usd(sweep.unconfirmed_usd)} unconfirmed)` : ""}${sweep.budget ? ` of ${usd(sweep.budget)}` : ""}`);
+  setText($("sweep-note"), `${sweep.status}${sweep.reason ? `: ${sweep.reason}` : ""} · spent ${usd(sweep.spent_usd)}${sweep.unconfirmed_usd ? ` (plus ${usd(sweep.unconfirmed_usd)} unconfirmed)` : ""}${sweep.budget ? ` of ${usd(sweep.budget)}` : ""}${sweep.pause ? ` · ${sweep.pause.advice}` : ""}`);
   $("sweep-names").replaceChildren(...headings.map((name) => make("th", { scope: "col" }, name)));
   sync($("sweep-rows"), sweep.members, (one) => `${one.run} ${headings.length}`,
     (one) => make("tr", {}, ...headings.slice(1).map(() => make("td")), make("td", { class: "nowrap" }, one.run === current ? "this job" : make("a", { href: addressOf(one.run, "") }, one.run))),

@@ -30,7 +30,7 @@ from meshnode.optimization.demos.request import RemoteSelectOptions
 from meshnode.optimization.demos.round_spec import MAX_DEADLINE_S, DemoCount
 from meshnode.server.client_warnings import client_warnings
 from meshnode.server.node_protocol import ServedNode
-from meshnode.server.responses import error_body, json_response, to_json
+from meshnode.server.responses import json_response, run_error_body, to_json
 from meshnode.server.routes import node_of
 from meshnode.server.routes.evaluate import strict_struct
 
@@ -116,7 +116,7 @@ async def _lines(steps: AsyncIterator[SelectionUpdate]) -> AsyncIterator[bytes]:
             if step.chosen is not None:
                 yield to_json({"result": msgspec.to_builtins(step.chosen)}) + b"\n"
     except MeshError as error:
-        yield to_json(error_body(error.code, str(error))) + b"\n"
+        yield to_json(run_error_body(error)) + b"\n"
 
 
 ROUTES = [

@@ -27,12 +27,12 @@ from meshnode.core.decode_errors import UNDECODABLE
 from meshnode.core.run_warnings import WARNINGS, listen_for_warnings
 from meshnode.core.spill_buffer import SpillBuffer
 from meshnode.core.text.json_text import from_json
-from meshnode.errors import BudgetUsedUp, InvalidInput, MeshError, TooLarge, Unreachable
+from meshnode.errors import InvalidInput, MeshError, TooLarge, Unreachable
 from meshnode.evaluation.options import EvaluationOptions
 from meshnode.evaluation.results import Row, row_with_its_run
 from meshnode.server.client_warnings import client_warnings
 from meshnode.server.node_protocol import ServedNode
-from meshnode.server.responses import error_body, status_of, to_json
+from meshnode.server.responses import error_body, run_error_body, status_of, to_json
 from meshnode.storage import default_url
 
 MAX_LINE_BYTES = 16 * 1024 * 1024
@@ -109,10 +109,7 @@ class EvaluateEndpoint:
             with listen_for_warnings(reply.warn, client_warnings(Headers(scope=scope))):
                 result = await self._node.evaluate(program, examples, on_progress=reply.note, **options)
         except MeshError as error:
-            failure = error_body(error.code, str(error))
-            if isinstance(error, BudgetUsedUp) and error.run_id:
-                failure["error"]["run_id"] = error.run_id
-            return status_of(error), failure
+            return status_of(error), run_error_body(error)
         except Exception as error:
             log.error("evaluation failed", error=repr(error), exc_info=error)
             message = f"{type(error).__name__} in the evaluation; see the node's log"

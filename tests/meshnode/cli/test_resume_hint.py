@@ -24,14 +24,14 @@ def parsed(arguments: list[str]) -> click.Context:
 
 @pytest.fixture(autouse=True)
 def inside_eval():
-    with parsed(["eval", "qa", "d", "--metric", "exact"]):
+    with parsed(["eval", "qa", "d", "--metric", "exact", "--budget", "0.10"]):
         yield
 
 
 def hint_of(monkeypatch: pytest.MonkeyPatch, line: str) -> str:
     monkeypatch.setattr(sys, "argv", ["meshnode", *line.split()])
     with parsed(line.split()), pytest.raises(BudgetUsedUp) as raised, with_resume_hint(lambda: "r7"):
-        raise BudgetUsedUp("the budget of run r7 is used up (0.10 USD)")
+        raise BudgetUsedUp("the budget of run r7 is used up (0.10 USD)", advised_budget_usd=2)
     return str(raised.value)
 
 
@@ -47,7 +47,7 @@ def hint_of(monkeypatch: pytest.MonkeyPatch, line: str) -> str:
 )
 def test_the_hint_parses_and_changes_only_the_budget(monkeypatch: pytest.MonkeyPatch, line: str) -> None:
     hint = hint_of(monkeypatch, line).partition("resume with: meshnode ")[2]
-    before, after = parsed(line.split()).params, parsed(shlex.split(hint.replace("MORE", "2"))).params
+    before, after = parsed(line.split()).params, parsed(shlex.split(hint)).params
     changed = {name: value for name, value in after.items() if value != before[name] and name != "node"}
     assert changed.pop("repeat", 1) == 1
     assert set(changed.values()) == {"r7", 2.0}
@@ -87,7 +87,7 @@ def test_the_hint_follows_ctrl_c_or_a_lost_node(
 def test_an_exhausted_run_budget_suggests_a_larger_one(monkeypatch: pytest.MonkeyPatch, given: list[str]) -> None:
     monkeypatch.setattr(sys, "argv", ["meshnode", "eval", "qa", "d", *given, "--keep"])
     for account, line in (
-        ("run r7", "meshnode eval qa d --keep --resume r7 --budget-usd MORE"),
+        ("run r7", "meshnode eval qa d --keep --resume r7 --budget-usd 0.3"),
         ("gpt", f"meshnode eval qa d {' '.join(given)} --keep --resume r7"),
     ):
         with pytest.raises(BudgetUsedUp) as raised, with_resume_hint(lambda: "r7"):
@@ -100,4 +100,4 @@ def test_the_hint_follows_the_errors_field_not_its_wording(monkeypatch, message,
     monkeypatch.setattr(sys, "argv", ["meshnode", "eval", "qa", "d"])
     with pytest.raises(BudgetUsedUp) as raised, with_resume_hint(lambda: "r7"):
         raise error_from_json({"error": {"code": "budget_used_up", "message": message, "run_id": run_id}}, 402)
-    assert str(raised.value).endswith("--budget-usd MORE") == bool(run_id)
+    assert str(raised.value).endswith("--budget-usd 0.3") == bool(run_id)

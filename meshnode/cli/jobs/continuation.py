@@ -1,0 +1,51 @@
+"""Builds the command line that continues an `exec` or a `submit --here`."""
+
+from __future__ import annotations
+
+import shlex
+
+import click
+
+from meshnode.core.budget_advice import budget_argument
+from meshnode.errors import BudgetUsedUp, MeshError
+
+_TYPED = "meshnode.typed"
+
+
+class RepeatableCommand(click.Command):
+    """Remembers its arguments as they were typed, for `command_line`."""
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        """Parse as usual."""
+        values, _, given = self.make_parser(ctx).parse_args(list(args))
+        ctx.meta[_TYPED] = {one.name: values[str(one.name)] for one in given}
+        return super().parse_args(ctx, args)
+
+
+def command_line(**changes: str | bool) -> str:
+    """Return the present command line, with other values for some options, which are given by parameter name."""
+    context = click.get_current_context()
+    values = context.meta[_TYPED] | changes
+    flags: list[str] = []
+    words: list[str] = []
+    for option in context.command.params:
+        if not isinstance(option, click.Option):
+            words += values[option.name]
+        elif option.name in values:
+            for value in values[option.name] if option.multiple else [values[option.name]]:
+                flags += option.opts[:1] if option.is_flag else [option.opts[0], value]
+    return shlex.join(["meshnode", str(context.command.name), *flags, "--", *words])
+
+
+def continuation(run: str, error: MeshError | None, *, needs_option: bool = False) -> tuple[str, str]:
+    """Return an introduction, and the command line that continues a run which this error has stopped."""
+    changes = {"reuse": run}
+    how = "" if click.get_current_context().params["budget_usd"] is None else " with the same budget for new requests"
+    if isinstance(error, BudgetUsedUp) and error.advised_budget_usd:
+        changes["budget_usd"] = budget_argument(error.advised_budget_usd)
+        how = " with a larger budget for new requests"
+    elif isinstance(error, BudgetUsedUp):
+        how = " once that budget has room"
+    elif needs_option:
+        how = " once you add the option that the error names"
+    return f"this replays its responses for free, and continues{how}", command_line(**changes)
