@@ -1,5 +1,7 @@
 """Requests for a run that has ended, and hosts whose release would ignore a run's budget."""
 
+import asyncio
+
 import pytest
 
 from consensus.machines.ledger import NANO
@@ -91,6 +93,30 @@ async def test_what_an_attached_run_leaves_behind_spends_nothing_until_it_is_res
         async with within_budget(nodes["host"].mesh, "remote", 1.0):
             await nodes["host"].mesh.request("worker", RunTask("qa", b"\x80", run_id="remote"))
         assert (await worker.models.ask(call("remote"))).status == 402
+
+
+@pytest.mark.parametrize("model_limits", [{"parallel_in_all": 8}, {}], ids=["limited model", "no other limit"])
+async def test_a_request_is_not_sent_if_its_run_ends_before_it_reaches_the_leases(nodes, monkeypatch, model_limits):
+    async with Stub(chat_handler("yes")) as stub:
+        node = await nodes.start("host", models={"small": priced(stub)["small"] | model_limits})
+        look_up_rules = node.models.limits.rules
+        is_waiting = asyncio.Event()
+        has_ended = asyncio.Event()
+
+        async def delayed_rules(*args, **kwargs):  # as when the lookup has to wait for the leader or for peers' clocks
+            is_waiting.set()
+            await has_ended.wait()
+            return await look_up_rules(*args, **kwargs)
+
+        async with within_budget(node.mesh, "r", 1.0):
+            with monkeypatch.context() as patch:
+                patch.setattr(node.models.limits, "rules", delayed_rules)
+                request = asyncio.create_task(node.models.ask(call("r")))
+                await until(is_waiting.is_set, "the request to look up its limits")
+        await node.mesh.state.barrier("linearizable")
+        assert (await node.models.ask(call(""))).status == 200  # leases a slot, so that the request need not wait
+        has_ended.set()
+        assert ((await request).status, len(stub.asked)) == (402, 1)
 
 
 async def test_a_host_that_would_ignore_the_budget_gets_no_request_and_no_task(nodes, monkeypatch):
