@@ -14,7 +14,7 @@ import msgspec
 from meshnode import recovery
 from meshnode.core.decode_errors import UNDECODABLE
 from meshnode.core.sse import DONE_EVENT, data_event
-from meshnode.errors import MeshError, RemoteError
+from meshnode.errors import BudgetUsedUp, MeshError, RemoteError
 from meshnode.models.request_types import Form
 
 Vendor: TypeAlias = Literal["openai", "anthropic"]
@@ -46,7 +46,11 @@ _KINDS: Mapping[int, tuple[str, str]] = {
 }
 _SERVER_ERROR = ("server_error", "api_error")
 #: Our error codes that have an OpenAI equivalent.
-_OPENAI_CODES = {"unauthorized": "invalid_api_key", "unknown_command": "model_not_found"}
+_OPENAI_CODES = {
+    BudgetUsedUp.code: "limit_reached",
+    "unauthorized": "invalid_api_key",
+    "unknown_command": "model_not_found",
+}
 
 
 class Refused(RemoteError):
@@ -65,10 +69,11 @@ def status_of(error: MeshError) -> int:
 def error_body(error: MeshError, vendor: Vendor) -> bytes:
     """Encode an error body in the vendor's format."""
     openai, anthropic = _KINDS.get(status_of(error), _SERVER_ERROR)
+    fields = {"message": str(error), **_budget_fields(error)}
     if vendor == "anthropic":
-        return msgspec.json.encode({"type": "error", "error": {"type": anthropic, "message": str(error)}})
+        return msgspec.json.encode({"type": "error", "error": {"type": anthropic, **fields}})
     code = _OPENAI_CODES.get(error.code, error.code)
-    return msgspec.json.encode({"error": {"message": str(error), "type": openai, "param": None, "code": code}})
+    return msgspec.json.encode({"error": {**fields, "type": openai, "param": None, "code": code}})
 
 
 def error_event(error: MeshError, form: Form) -> bytes:
@@ -76,11 +81,16 @@ def error_event(error: MeshError, form: Form) -> bytes:
     if form == "messages":
         return b"\n\nevent: error\ndata: " + error_body(error, "anthropic") + b"\n\n"
     if form == "responses":
-        fields = {"code": error.code, "message": str(error), "param": None}
+        fields = {"code": error.code, "message": str(error), "param": None, **_budget_fields(error)}
         # The documented event is flat, but OpenAI's SDK raises only for a nested `error`.
         event = {"type": "error", **fields, "sequence_number": 0, "error": {"type": "server_error", **fields}}
         return b"\n\nevent: error\ndata: " + msgspec.json.encode(event) + b"\n\n"
     return b"\n\ndata: " + error_body(error, "openai") + b"\n\n"
+
+
+def _budget_fields(error: MeshError) -> dict[str, str]:
+    """Return the fields by which a run recognizes a used-up budget behind a client library's exception."""
+    return {"reason": error.code, "run_id": error.run_id} if isinstance(error, BudgetUsedUp) else {}
 
 
 def as_events(form: Form, body: bytes) -> bytes:

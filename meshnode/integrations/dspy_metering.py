@@ -20,6 +20,7 @@ from urllib.parse import urlsplit
 import dspy
 import msgspec
 
+from channels.text import readable
 from meshnode.core.config.models import ModelSettings
 from meshnode.errors import BudgetUsedUp, InvalidInput, MeshError
 from meshnode.integrations import dspy_provider, dspy_wire
@@ -27,17 +28,17 @@ from meshnode.integrations.dspy_hooks import EXECUTION, wrap
 from meshnode.integrations.dspy_upstream import is_mesh_model, key_of
 from meshnode.models.blocking_api import wait_for
 from meshnode.models.gateway_address import job_hook
-from meshnode.models.limits.output_limit import is_cut_short, stop_reasons
 from meshnode.models.limits.price_list import find_listed
 from meshnode.models.limits.prices import price_of
-from meshnode.models.node_services import Admission, DirectRequest, NodeServices
+from meshnode.models.node_services import Admission, DirectRequest, NodeServices, Settlement
 from meshnode.models.request_types import Answer, Call, Usage
 from meshnode.models.responses.token_usage import usage_in
+from meshnode.models.responses.verdicts import verdict_of
 from meshnode.programs.adapters import is_worker_process
 from meshnode.programs.tasks.run_context import split_payer
 
 UNPRICED = "its price is unknown; if it is not free, offer it as a mesh model with price_input and price_output"
-MAX_ENDING_BYTES = 4096
+MAX_ERROR_CHARS = 4096
 _MESH_KEY = "sk-mesh-"
 _is_lowered = ContextVar("has a lowered output limit", default=False)
 
@@ -155,7 +156,7 @@ def _awaited(node: NodeServices, lm: Any, admission: Future[Admission | None]) -
 
     def release(admitted: Future[Admission | None]) -> None:
         if not admitted.cancelled() and admitted.exception() is None and (unused := admitted.result()):
-            node.submit(unused.settle(None, b""))
+            node.submit(unused.settle(Settlement()))
 
     try:
         yield admission
@@ -199,20 +200,16 @@ class _Send:
     @contextmanager
     def concluded(self) -> Iterator[Future[Admission | None]]:
         """Settle the request, for the block to wait for `next`. A response that was cut short is discarded."""
-        is_lowered = self._admission.output_limit is not None
-        ending = self._attempt.ending(self._error) if is_lowered else b""
-        settled = self._node.submit(self._admission.settle(self._attempt.usage, ending))
-        is_cut = is_lowered and is_cut_short(
-            Answer(400 if self._attempt.usage is None else 200, ending, usage=self._attempt.usage),
-            self._admission.output_limit or 0,
-        )
-        with _awaited(self._node, self._lm, settled) if is_cut else suppress(MeshError):  # if the node is gone
+        limit = self._admission.output_limit
+        usage = self._attempt.usage
+        settlement = Settlement(usage) if limit is None else self._attempt.settlement(self._error)
+        settled = self._node.submit(self._admission.settle(settlement))
+        is_suspect = settlement.ending or (limit is not None and usage is not None and usage.completion >= limit)
+        with _awaited(self._node, self._lm, settled) if is_suspect else suppress(MeshError):  # if the node is gone
             yield settled
         if self.next is not None:
             del self._results[self._earlier :]
             vars(self._state).update(vars(type(self._state)()))  # its fields differ between DSPy's versions
-        elif is_cut:
-            raise dspy.LMServerError("the node stopped before the response was complete", model=self._lm.model)
         elif self._error is not None:
             raise self._error
 
@@ -245,11 +242,16 @@ class _Attempt:
             if reports_cost:
                 self._report_cost()
 
-    def ending(self, error: BaseException | None) -> bytes:
-        """Return the part of the response or of the error that says why the request ended."""
-        if self.usage is None:
-            return str(error).encode(errors="replace")[:MAX_ENDING_BYTES]
-        return stop_reasons(b"".join(chunk for chunks in self._bodies.values() for chunk in chunks))
+    def settlement(self, error: BaseException | None) -> Settlement:
+        """Return the usage with the reason why the request ended."""
+        if self.usage is not None:
+            return Settlement(self.usage, "at limit" if dspy_wire.ends_at_limit(self._bodies) else "")
+        status = getattr(error, "status", None) or getattr(error, "status_code", None)
+        message = readable(str(getattr(error, "message", error))[:MAX_ERROR_CHARS])
+        body = msgspec.json.encode({"error": {"message": message}})
+        if isinstance(status, int) and verdict_of(Answer(status, body)).blame == "request":
+            return Settlement(ending="refused", error=message)
+        return Settlement()
 
     def _usage_of(self, seen: list[Usage], error: BaseException | None) -> Usage | None:
         reported = [usage for usage in seen if not usage.estimated]

@@ -16,6 +16,7 @@ import msgspec
 
 from meshnode.core.decode_errors import UNDECODABLE
 from meshnode.integrations.dspy_hooks import wrap_method
+from meshnode.models.limits.cut_responses import states_limit
 from meshnode.models.limits.request_profile import profile_of
 from meshnode.models.request_types import Call, Form, Usage
 from meshnode.models.responses.other_formats import payloads_of, usage_of
@@ -118,6 +119,14 @@ def usages_in(bodies: Bodies) -> Iterator[Usage]:
         usage = usage or usage_of(payloads_of(body, headers.get("content-type", "")), headers)
         if not (usage.estimated and _has_only_error(body)):
             yield usage
+
+
+def ends_at_limit(bodies: Bodies) -> bool:
+    """Return whether a response names a limit as the reason for its end."""
+    return any(
+        states_limit(payloads_of(b"".join(chunks), _headers_of(response).get("content-type", "")))
+        for response, chunks in bodies.items()
+    )
 
 
 def _has_only_error(body: bytes) -> bool:

@@ -14,22 +14,25 @@ from typing import Any
 import msgspec
 
 from meshnode.core.config.models import ModelSettings
-from meshnode.errors import BudgetUsedUp, InvalidInput, NoLeader
+from meshnode.errors import BudgetUsedUp, Closed, InvalidInput, NoLeader
+from meshnode.models.json_bodies import encode
 from meshnode.models.limits.accounts import accounts_of
-from meshnode.models.limits.middleware import with_limits
+from meshnode.models.limits.middleware import SenderDied, with_limits
 from meshnode.models.limits.price_list import find_listed
 from meshnode.models.limits.request_profile import profile_of
 from meshnode.models.limits.run_budget import with_payer
 from meshnode.models.limits.service import LimitService
 from meshnode.models.limits.spend_records import SpendRecords
-from meshnode.models.node_services import Admission, DirectRequest
-from meshnode.models.request_types import Answer, Backend, Call, Usage
+from meshnode.models.node_services import Admission, DirectRequest, Settlement
+from meshnode.models.request_types import Answer, Backend, Call
 from meshnode.models.responses.upstream_errors import error_of
+from meshnode.models.responses.verdicts import VERDICT, Verdict
 from meshnode.models.task_tracking import tracked
 from meshnode.programs.tasks.abandoned import abandoned_runs
 from meshnode.programs.tasks.costs import task_costs
 
 MAX_MODELS = 256
+_STOPPED = "the node stopped before it had checked the response; send the request again"
 
 
 class _DirectCall(Call, frozen=True, kw_only=True, dict=True):
@@ -49,7 +52,7 @@ class _InFlight:
     def __init__(self, call: Call) -> None:
         self.call = call
         self.was_sent = False
-        self.admitted: asyncio.Future[tuple[int | None, asyncio.Future[Answer]]] = asyncio.Future()
+        self.admitted: asyncio.Future[tuple[int | None, asyncio.Future[Settlement]]] = asyncio.Future()
 
 
 _in_flight: ContextVar[_InFlight] = ContextVar("direct request")
@@ -57,9 +60,19 @@ _in_flight: ContextVar[_InFlight] = ContextVar("direct request")
 
 async def _await_caller(call: Call) -> Answer:
     """Stand in for the provider: let the caller send its request, and respond with what it reports."""
-    request, ended = _in_flight.get(), asyncio.Future[Answer]()
+    request, ended = _in_flight.get(), asyncio.Future[Settlement]()
     request.admitted.set_result((None if call.body is request.call.body else profile_of(call).max_output, ended))
-    return await ended
+    settlement = await ended
+    if settlement.ending == "lost":
+        raise SenderDied
+    if settlement.usage is not None:
+        reason = "length" if settlement.ending == "at limit" else "stop"
+        return Answer(200, encode({"finish_reason": reason}), usage=settlement.usage)
+    return Answer(
+        400,
+        encode({"error": {"message": settlement.error}}) if settlement.ending == "refused" else b"",
+        headers={VERDICT: Verdict.INVALID},
+    )
 
 
 class DirectRequests:
@@ -100,25 +113,27 @@ class DirectRequests:
             events: list[asyncio.Future[Any]] = [task, admitted]
             await asyncio.wait(events, return_when=asyncio.FIRST_COMPLETED)
 
-        async def settle(usage: Usage | None, ending: bytes) -> Admission | None:
+        async def settle(settlement: Settlement) -> Admission | None:
             if (ended := admitted.result()[1]).done():
-                return None
+                raise Closed(_STOPPED)
             state.admitted = asyncio.Future()
-            ended.set_result(Answer(400 if usage is None else 200, ending, usage=usage))
+            ended.set_result(settlement)
             return await self._next_send(task, state)
 
         try:
             await abandoned_runs.guard(origin.mark, wait) if origin.mark and not state.was_sent else await wait()
         except BaseException:
             if admitted.done():
-                admitted.result()[1].set_result(Answer(400, b""))
+                admitted.result()[1].set_result(Settlement())
             else:
                 task.cancel()
             raise
         if admitted.done():
             state.was_sent = True
             return Admission(settle, admitted.result()[0])
-        if (state.was_sent and task.cancelled()) or task.result().status != 402:
+        if state.was_sent and task.cancelled():
+            raise Closed(_STOPPED)
+        if task.result().status != 402:
             return None
         refusal = error_of(task.result().body or b"")
         if refusal.get("reason") == BudgetUsedUp.code:

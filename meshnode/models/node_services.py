@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Future
-from typing import Any, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 import msgspec
 
@@ -23,14 +23,25 @@ class DirectRequest(msgspec.Struct, array_like=True, frozen=True):
     may_lower_output: bool = False
 
 
+class Settlement(msgspec.Struct, array_like=True, frozen=True):
+    """The end of a direct request. usage: None if it was not billed.
+
+    ending: "at limit" if the response names a limit as its end, "refused" if the server blames the request with the
+    message `error`, and "lost" if its process has died.
+    """
+
+    usage: Usage | None = None
+    ending: Literal["", "at limit", "refused", "lost"] = ""
+    error: str = ""
+
+
 class Admission(NamedTuple):
     """The permission to send a direct request once. output_limit: the one to use instead of its own, if any.
 
-    settle: ends it with its usage, or with None if it was not billed, and with the part of its response or error that
-    says why it ended. Returns the next admission if it must be sent again, and raises like `DirectRequests.admit`.
+    settle: ends it. Returns the next admission if it must be sent again, and raises like `DirectRequests.admit`.
     """
 
-    settle: Callable[[Usage | None, bytes], Coroutine[Any, Any, Admission | None]]
+    settle: Callable[[Settlement], Coroutine[Any, Any, Admission | None]]
     output_limit: int | None = None
 
 

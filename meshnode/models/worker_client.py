@@ -23,7 +23,7 @@ from meshnode.core.host.unix_socket import framed, read_frame
 from meshnode.core.runtime.loop_thread import LoopThread
 from meshnode.errors import Closed, MeshError, Unreachable, error_of
 from meshnode.models.blocking_api import BlockingModels
-from meshnode.models.node_services import Admission, DirectRequest, NodeServices
+from meshnode.models.node_services import Admission, DirectRequest, NodeServices, Settlement
 from meshnode.models.request_types import Answer, Call, Origin, Usage
 from meshnode.models.routing.upstream_identity import Upstream
 from meshnode.models.worker_socket import (
@@ -92,8 +92,8 @@ class _Connection:
         return self._admission(await self._exchange(admit=request))
 
     def _admission(self, admitted: WorkerResponse) -> Admission:
-        async def settle(used: Usage | None, ending: bytes) -> Admission | None:
-            response = await self._exchange(settle=(admitted.id, used, ending))
+        async def settle(settlement: Settlement) -> Admission | None:
+            response = await self._exchange(settle=(admitted.id, settlement))
             return self._admission(response) if response.is_admitted else None
 
         return Admission(settle, admitted.output_limit)

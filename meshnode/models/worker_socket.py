@@ -17,8 +17,8 @@ from meshnode.core.host.unix_socket import UnixSocketServer, framed, read_frame
 from meshnode.errors import MeshError
 from meshnode.models.cache import KEY_BYTES, WAIT_VARIABLE
 from meshnode.models.endpoints.remote import ResponsePart, response_parts
-from meshnode.models.node_services import Admission, DirectRequest
-from meshnode.models.request_types import Backend, Call, Usage
+from meshnode.models.node_services import Admission, DirectRequest, Settlement
+from meshnode.models.request_types import Backend, Call
 from meshnode.models.routing.upstream_identity import Upstream
 
 if TYPE_CHECKING:
@@ -47,14 +47,14 @@ class CacheRequest(msgspec.Struct, array_like=True, frozen=True):
 class WorkerRequest(msgspec.Struct, array_like=True, frozen=True):
     """One request: a model call, a cache request, or one of the `NodeServices`. With none, it cancels this id.
 
-    settle: the id of an admitted direct request, and the arguments of `Admission.settle`. payer: see `Models.upstream`.
+    settle: the id of an admitted direct request, and how it has ended. payer: see `Models.upstream`.
     """
 
     id: int
     call: Call | None = None
     cache: CacheRequest | None = None
     admit: DirectRequest | None = None
-    settle: tuple[int, Usage | None, bytes] | None = None
+    settle: tuple[int, Settlement] | None = None
     upstream_of: str | None = None
     payer: str | None = None
     identity_of: str | None = None
@@ -124,7 +124,7 @@ class WorkerSocket:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
             await asyncio.gather(
-                *(one.settle(Usage(estimated=True), b"") for one in admitted.values()), return_exceptions=True
+                *(one.settle(Settlement(ending="lost")) for one in admitted.values()), return_exceptions=True
             )
 
     def _dispatch(
@@ -132,7 +132,7 @@ class WorkerSocket:
     ) -> asyncio.Task[None] | None:
         """Handle a request, and return the task that will respond if it needs a response."""
         if request.id in admitted:  # cancelled before the worker learned of its admission
-            request = WorkerRequest(request.id, settle=(request.id, None, b""))
+            request = WorkerRequest(request.id, settle=(request.id, Settlement()))
         if request.admit or request.settle or request.upstream_of is not None or request.identity_of is not None:
             return asyncio.create_task(self._serve_node_request(request, writer, admitted))
         if request.call is not None:
@@ -161,7 +161,7 @@ class WorkerSocket:
             elif request.identity_of is not None:
                 response = WorkerResponse(request.id, identity=await self._models.identity(request.identity_of))
             elif request.settle is not None and (sent := admitted.pop(request.settle[0], None)) is not None:
-                admission = await sent.settle(*request.settle[1:])
+                admission = await sent.settle(request.settle[1])
             if admission is not None:
                 admitted[request.id] = admission
                 response = WorkerResponse(request.id, is_admitted=True, output_limit=admission.output_limit)

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from consensus.machines.ledger import NANO
 from meshnode.core.config.models import ModelSettings
-from meshnode.errors import InvalidInput, MeshError, Overloaded
+from meshnode.errors import BudgetUsedUp, InvalidInput, MeshError, Overloaded
 from meshnode.jobs.economy.cache_marks import CacheMarks, Plan
 from meshnode.jobs.economy.prompts import Prompt, may_mark
 from meshnode.jobs.receipt import Receipt
@@ -21,9 +21,9 @@ from meshnode.jobs.replay.named_servers import NamedCall
 from meshnode.jobs.startup._meshnode_redirect import ECONOMY_VARIABLE, STATELESS_HEADER, TIMEOUT_HEADER
 from meshnode.models.endpoints.billable import on_sent
 from meshnode.models.json_bodies import with_fields
-from meshnode.models.limits.output_limit import read_whole
 from meshnode.models.limits.prices import Price, price_of
 from meshnode.models.request_types import Answer, Backend, Call, Usage, UsageDetails
+from meshnode.models.responses.held_streams import read_whole
 from meshnode.models.responses.usage_types import FLEX_QUEUE_S
 from meshnode.models.responses.verdicts import Verdict, verdict_of
 
@@ -166,6 +166,8 @@ class Economy:
                 async with asyncio.timeout_at(deadline):
                     flex = replace(call, body=body, original_body=call.body, has_fallback=True)
                     response = await read_whole(await ask(flex))
+            except BudgetUsedUp:
+                raise
             except (MeshError, TimeoutError) as error:
                 if not sent.is_set() or (isinstance(error, MeshError) and not verdict_of(error).may_be_billed):
                     continue

@@ -39,6 +39,7 @@ from meshnode.models.limits.background_responses import SettleBackground
 from meshnode.models.request_types import UNMETERED, Answer, Call, Origin, with_changes
 from meshnode.models.responses.verdicts import verdict_of
 from meshnode.models.service import Models
+from meshnode.recovery import Reason
 
 log = structlog.get_logger("meshnode.jobs")
 
@@ -210,7 +211,7 @@ class AttemptGateway:
         if self._interruption.is_stopping.is_set():
             await _hold()
         flight = client.flight = self._join(key) or self._start(call, key)
-        flight.clients += 1
+        flight.count_clients(1)
         flight.headers = client.headers
         try:
             return await flight.response()
@@ -229,25 +230,33 @@ class AttemptGateway:
     async def _refuse(self, reason: str) -> bool:
         call = self._terms.apply(Call("", "chat", b"{}", origin=self._origin))
         if (await budget_refusal(self._models, reason, call)).status >= 400:
-            self._count_failure(error := InvalidInput(reason))
+            self._count_failure(error := InvalidInput(reason, reason=Reason.UNMETERED_REQUEST))
             self._interruption.report(error)
             await _hold()
         return False
 
     def _join(self, key: RequestKey) -> Flight | None:
         """Return the flight of an equal cached request, or one that a client gave up before this retry."""
-        flights = self._joinable.get(key.raw, {})
-        same = (one for one in flights if key.is_cached and flights[one].caller == key.caller)
+        keys = self._joinable.get(key.raw, {})
+        flights = [one for one in keys if not self._flights[one].cancelling()]
+        same = (one for one in flights if key.is_cached and keys[one].caller == key.caller)
         return next(same, None) or next((one for one in flights if not one.clients), None)
 
     def _start(self, call: Call, key: RequestKey) -> Flight:
-        flight, self.has_sent = Flight(), True
+        flight = Flight(self._abort_unread)
+        self.has_sent = True
         self._has_background |= b'"background"' in call.body
         self._joinable.setdefault(key.raw, {})[flight] = key
         self._flights[flight] = asyncio.create_task(self._fly(call, key, flight))
         if self._watching is None and not self._models.limits.is_open:
             self._watching = asyncio.create_task(self._watch_budgets())
         return flight
+
+    def _abort_unread(self, flight: Flight) -> None:
+        """End a stream that the command has closed. If it has stopped instead, its next attempt needs the response."""
+        if not self._interruption.is_stopping.is_set():
+            self._flights[flight].cancel()
+            self.counts.succeeded += 1
 
     async def _watch_budgets(self) -> None:
         while self._flights:

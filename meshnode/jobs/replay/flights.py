@@ -1,32 +1,28 @@
-"""A model request in flight. It is paid for, so it runs to its end even if its clients disconnect."""
+"""A model request in flight. It is paid for, so it outlives its clients, unless a running command closes its stream."""
 
 from __future__ import annotations
 
 import asyncio
-import re
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 
-from meshnode.core.sse import SseParser
 from meshnode.errors import MeshError
-from meshnode.models.http_client.responses import EVENTS
 from meshnode.models.middleware.stream_fanout import Broadcast
 from meshnode.models.request_types import Answer
-from meshnode.models.responses.status import StreamStatus
+from meshnode.models.responses.held_streams import StreamEnd
 
-#: Marks the end or an error in the formats that `StreamStatus` does not know: Ollama's, Bedrock's, Cohere's, Hugging
-#: Face's and llama.cpp's.
-_LAST = re.compile(
-    rb'"(?:done|stop)": ?true|messageStop|:exception-type|"(?:message|stream)-end"|"(?:generated_text|error)": ?"'
-)
+#: A stream that no client reads is aborted after this long. Until then, its command may turn out to have ended, its
+#: client may retry, or it may be complete and so be recorded.
+UNREAD_S = 1.0
 
 
 class Flight:
     """Passes one response to the clients that wait for it, holding back its end until it is recorded.
 
     clients: how many are connected. failure: the error that is being waited out. headers: the latest client's.
+    on_unread: called once its stream has had no client for `UNREAD_S`.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, on_unread: Callable[[Flight], None] = lambda _: None) -> None:
         self.clients = 0
         self.headers: Mapping[bytes, bytes] = {}
         self.failure: MeshError | None = None
@@ -35,7 +31,10 @@ class Flight:
         self.is_held = asyncio.Event()  # see `billable.is_held`
         self._outcome: Answer | MeshError | None = None
         self._stream: Broadcast | None = None
-        self._held: list[bytes] = []
+        self._held = b""
+        self._on_unread = on_unread
+        self._unread_timer: asyncio.TimerHandle | None = None
+        self._is_streaming = False
         self._has_response = asyncio.Event()
 
     @property
@@ -43,35 +42,39 @@ class Flight:
         """Whether clients may have received part of the response."""
         return self._stream is not None
 
+    def count_clients(self, change: int) -> None:
+        """Record that a client has connected (1) or disconnected (-1)."""
+        self.clients += change
+        self._restart_timer()
+
     async def receive(self, response: Answer) -> None:
         """Read a response into its `body`, relaying a stream as it arrives. Raises MeshError."""
         if response.body is not None:
             return
         stream = self._stream = Broadcast(response)
         self._has_response.set()
-        parser, status = SseParser(), StreamStatus()
-        has_events = response.headers.get("content-type", EVENTS).startswith(EVENTS)
+        end = StreamEnd(response)
+        self._is_streaming = True
+        self._restart_timer()
         try:
             async for chunk in response.chunks:
-                for piece in parser.feed(chunk) if has_events else [chunk]:
-                    if has_events:
-                        status.update(piece)
-                    self._held.append(piece)
-                    if not (status.is_complete or status.error is not None or _LAST.search(self._held[0])):
-                        stream.publish(b"".join(self._held))
-                        self._held.clear()
+                passed = end.feed(chunk)
+                if passed:
+                    stream.publish(passed)
         finally:
+            self._is_streaming = False
+            self._restart_timer()
             await response.aclose()
-        self._held.append(parser.rest())
-        response.body = b"".join([*stream.chunks, *self._held])
+        self._held = end.take()
+        response.body = b"".join([*stream.chunks, self._held])
 
     def finish(self, outcome: Answer | MeshError) -> None:
         """Give the clients the rest of the response, or an error."""
         self._outcome = outcome
         self._has_response.set()
         if self._stream is not None:
-            if isinstance(outcome, Answer) and (rest := b"".join(self._held)):
-                self._stream.publish(rest)
+            if isinstance(outcome, Answer) and self._held:
+                self._stream.publish(self._held)
             self._stream.end(outcome if isinstance(outcome, MeshError) else None)
 
     async def response(self) -> Answer:
@@ -83,3 +86,9 @@ class Flight:
             raise outcome
         assert outcome is not None
         return Answer(outcome.status, outcome.body, headers=outcome.headers, endpoint=outcome.endpoint)
+
+    def _restart_timer(self) -> None:
+        if self._unread_timer is not None:
+            self._unread_timer.cancel()
+        if self._is_streaming and not self.clients:
+            self._unread_timer = asyncio.get_running_loop().call_later(UNREAD_S, self._on_unread, self)

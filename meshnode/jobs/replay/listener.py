@@ -245,7 +245,7 @@ class Listener:
             await self._app(scope, receive, send)
         finally:
             if client.flight is not None:
-                client.flight.clients -= 1
+                client.flight.count_clients(-1)
 
     def offers(self) -> Iterable[tuple[str, Offer]]:
         """Return (node id, offer) for every endpoint."""

@@ -8,9 +8,10 @@ from typing import Any
 from meshnode.core.sse import data_of
 from meshnode.errors import Unreachable
 from meshnode.jobs.replay.redirects import Redirects
-from meshnode.models.http_client.responses import JSON_LINES
+from meshnode.models.http_client.responses import EVENTS, JSON_LINES
 from meshnode.models.json_bodies import encode, object_of
 from meshnode.models.request_types import Answer
+from meshnode.models.responses.other_formats import keep_alive
 from meshnode.models.responses.stream import EventFilter
 from meshnode.models.responses.upstream_errors import error_of
 from meshnode.models.routing.catalog import ModelCatalog, ModelLimits
@@ -84,6 +85,8 @@ class _EventsAsLines(EventFilter):
     def feed(self, event: bytes, output: list[bytes]) -> None:
         if data := data_of(event):
             output.append(data + b"\n")
+        elif event == keep_alive(EVENTS):
+            output.append(keep_alive(JSON_LINES))
 
     def end(self, rest: bytes, output: list[bytes]) -> None:
         if rest.strip():

@@ -50,7 +50,9 @@ def diagnose(outcome: Answer | MeshError, *, is_known_model: bool, is_own_key: b
     error = outcome if isinstance(outcome, MeshError) else exception_for(outcome, outcome.body or b"")
     match verdict := verdict_of(outcome):
         case Verdict.BUDGET:  # used up, or impossible to enforce without a price
-            return error if isinstance(error, BudgetUsedUp) else InvalidInput(str(error)), Remedy.STOP
+            return error if isinstance(error, BudgetUsedUp) else InvalidInput(
+                str(error), reason=error.reason
+            ), Remedy.STOP
         case Verdict.MISSING if not is_known_model:
             return error, Remedy.DELIVER
         case Verdict.KEY_REJECTED if is_own_key:
@@ -116,11 +118,11 @@ class Sender:
             outcome, error, remedy = self._judge(call, outcome)
             self._failed_run = call.origin.run
             failures_alone += remedy is Remedy.PROBE and is_server_well
-            if flight.has_begun or remedy is Remedy.DELIVER or failures_alone == FAILURES_TO_BLAME:
-                return outcome, await _with_spelling_hint(call, outcome, error)
             if remedy is Remedy.STOP:
                 self._interruption.report(error)
                 break
+            if flight.has_begun or remedy is Remedy.DELIVER or failures_alone == FAILURES_TO_BLAME:
+                return outcome, await _with_spelling_hint(call, outcome, error)
             pause_s = await self._pause(call, flight, outcome, error, pause_s)
             is_server_well = False
             if remedy is Remedy.PROBE and pause_s > FIRST_PAUSE_S:  # short outages end without paying for a probe

@@ -11,7 +11,7 @@ from typing import Any, ClassVar
 import msgspec
 
 from channels.spec import INFERENCE
-from meshnode.errors import Closed, InvalidInput, MeshError, RemoteError, Unreachable
+from meshnode.errors import BudgetUsedUp, Closed, InvalidInput, MeshError, RemoteError, Unreachable
 from meshnode.mesh import Member, Mesh, Request
 from meshnode.models.endpoints.billable import mark_sent
 from meshnode.models.limits.run_budget import ignored_budget
@@ -38,6 +38,7 @@ class ResponsePart(msgspec.Struct, array_like=True, frozen=True):
     """A complete response or one stream part. The first part has the status and headers, the last the usage.
 
     in_flight: the endpoint's current load, sent with a complete response or the last part.
+    used_up_run: the `run_id` of the BudgetUsedUp that follows this part, since an error reply has no such field.
     """
 
     body: bytes = b""
@@ -46,6 +47,7 @@ class ResponsePart(msgspec.Struct, array_like=True, frozen=True):
     usage: Usage | None = None
     whole: bool = False
     in_flight: int = -1
+    used_up_run: str = ""
 
 
 class ModelRequest(Request[ResponsePart], array_like=True, frozen=True):
@@ -215,6 +217,7 @@ class _Parts:
         self._name = name
         self._parts = parts
         self._endpoint = endpoint
+        self._used_up_run = first.used_up_run
         self.usage = first.usage
 
     async def __anext__(self) -> bytes:
@@ -222,8 +225,11 @@ class _Parts:
             try:
                 part = await self._parts.__anext__()
             except MeshError as error:
+                if error.code == BudgetUsedUp.code:
+                    raise BudgetUsedUp(str(error), run_id=self._used_up_run) from None
                 use_node_name(error, self._endpoint.node_id, self._name)
                 raise RemoteError(f"the stream from the serving node broke off: {error}", code="broken_off") from error
+            self._used_up_run = part.used_up_run
             if part.usage is not None:
                 self.usage = part.usage
                 self._endpoint._update_load(part)
@@ -252,6 +258,9 @@ async def response_parts(
             yield ResponsePart(chunk, *head)
             head = (0, {})
         yield ResponsePart(b"", *head, answer.usage, False, in_flight())
+    except BudgetUsedUp as error:
+        yield ResponsePart(b"", *head, answer.usage, used_up_run=error.run_id)
+        raise
     finally:
         await chunks.aclose()
 

@@ -3,6 +3,7 @@
 middleware         reserves quota before each request and reports its usage
 admission          sizes a request's reservation, and waits for its quota
 output_sizing      output limits at which requests fit into a budget together; `output_limit` applies them
+lowered_requests   sends a lowered request again if it is refused, or cut short (`cut_responses`)
 abandoned_requests paid requests finish after their caller is gone
 service            admits or queues requests, and leases quota from the replicated ledger
 shares             this node's quota leases (no I/O), with their state in `leases`

@@ -15,13 +15,13 @@ from meshnode.models.endpoints.billable import marked_held
 from meshnode.models.limits.accounts import accounts_of, name_of
 from meshnode.models.limits.leases import Charge
 from meshnode.models.limits.output_limit import has_output_limit_field, least_output, thinking_tokens
-from meshnode.models.limits.output_sizing import ADDED_LIMIT, GATHER_S, SHARES, USABLE_SHARE, OutputSizing, Traffic
+from meshnode.models.limits.output_sizing import SHARES, USABLE_SHARE, OutputSizing, Traffic
 from meshnode.models.limits.prices import Price
 from meshnode.models.limits.request_profile import RequestProfile, profile_of
 from meshnode.models.limits.reservations import Reservations, Risk
 from meshnode.models.limits.service import WAIT_S, LimitService, clock
-from meshnode.models.limits.token_estimator import TokenEstimator
-from meshnode.models.middleware.fair_queue import Flow, flow_of
+from meshnode.models.limits.token_estimator import TokenEstimator, longest_possible_output
+from meshnode.models.middleware.fair_queue import flow_of
 from meshnode.models.middleware.throttle import Throttle
 from meshnode.models.request_types import Call
 from meshnode.programs.tasks.model_requests import clock_stopped
@@ -40,11 +40,13 @@ class AdmittedRequest(msgspec.Struct):
     asked: RequestProfile
     profile: RequestProfile
     charge: Charge
+    budgets: Sequence[tuple[str, Rules]] = ()  # those in which it reserves money
+    traffic: Traffic | None = None  # that of its caller, if it reserves money
     sizing: OutputSizing | None = None
     risk: Risk = "none"
     estimate: int = 0  # the reservation without the learned excess
     slot: str | None = None  # the account in which it holds a slot for unbounded requests
-    discarded: int = 0  # the cost of its earlier responses, which were cut short
+    unreserved: int = 0  # its part of `Traffic.unreserved` while it is in flight
 
     @property
     def lowered_to(self) -> int | None:
@@ -66,105 +68,23 @@ class AdmissionControl:
         allows_unpriced: bool,
     ) -> None:
         self.is_paid = price is not None and price.input + price.output > 0
-        self.estimator = TokenEstimator(settings.api)
+        listed = None if price is None else price.listed
+        self.estimator = TokenEstimator(settings.api, longest_possible_output(listed))
         self.reservations = None if price is None else Reservations(price, self.estimator)
-        self.rejects_added_limit = False
         self._server = server
-        self._price = price
         self._limits = limits
         self._throttle = throttle
         self._allows_unpriced = allows_unpriced
         self._traffic: dict[tuple[str, ...], Traffic] = {}
-        listed = None if price is None else price.listed
         self._is_claude = settings.api == "anthropic" or (listed is not None and "claude" in listed.info.id)
 
-    async def admit(self, call: Call, earlier: AdmittedRequest | None) -> AdmittedRequest | None:
-        """Wait until a request may be sent. earlier: its last admission, if that response was cut short."""
+    async def admit(self, call: Call, sizing: OutputSizing | None) -> AdmittedRequest | None:
+        """Wait until a request may be sent. sizing: that of its earlier sends, if there were any."""
         limited = await self._limits.rules((self._server, *accounts_of(call)), is_paid=self.is_paid)
-        if not limited:
-            return None
-        profile, budgets = profile_of(call), [one for one in limited if one[1].money]
-        sizing = (earlier and earlier.sizing) or self._sizing_of(call, profile, budgets)
-        if sizing is None or not budgets:
-            return await self._enter(
-                call, AdmittedRequest(profile, profile, Charge([one[0] for one in limited])), budgets
-            )
-        sizing.traffic.waiting += 1
+        admission = self._describe(call, limited, sizing) if limited else None
         try:
-            await self._gather(sizing.traffic, profile, budgets)
-            while True:
-                admission = AdmittedRequest(profile, profile, Charge([one[0] for one in limited]), sizing)
-                admission.discarded = earlier.discarded if earlier else 0
-                try:
-                    return await self._enter(call, admission, budgets)
-                except BudgetUsedUp:  # others have spent meanwhile, or a silent node holds a part of the budget
-                    if call.origin.run:
-                        await self._limits.require_active(call.origin)
-                    tried = self.estimator.longest_output(admission.profile) // profile.choices
-                    if min(tried, sizing.ceiling or tried) > sizing.least and sizing.may_use_rest:
-                        sizing.ceiling = int(min(tried, sizing.ceiling or tried) * USABLE_SHARE)
-                    elif sizing.cut_at:
-                        raise self._limits.cut_short(admission.charge, sizing.cut_at) from None
-                    else:
-                        raise
-        finally:
-            sizing.traffic.waiting -= 1
-
-    def release(self, admission: AdmittedRequest | None, tokens: int = 0, money: int = 0) -> None:
-        """Release what a request holds, and charge what it has used."""
-        if admission is not None:
-            self._limits.leave(admission.charge, tokens=tokens, money=money)
-            if admission.slot is not None and self.reservations is not None:
-                self.reservations.release(admission.slot, admission.risk)
-
-    def _sizing_of(
-        self, call: Call, profile: RequestProfile, budgets: Sequence[tuple[str, Rules]]
-    ) -> OutputSizing | None:
-        """Return the means to fit a request's output limit to its budgets, or None if it must stay as it is."""
-        reservations = self.reservations
-        if not (budgets and self.is_paid and call.may_lower_output) or profile.is_background or reservations is None:
-            return None
-        if not has_output_limit_field(call, profile):
-            return None
-        key = (call.origin.run, call.origin.user, *(account for account, _ in budgets))
-        traffic = self._traffic[key] = self._traffic.pop(key) if key in self._traffic else Traffic()
-        if len(self._traffic) > MAX_CALLERS:
-            del self._traffic[next(iter(self._traffic))]
-        return OutputSizing(
-            profile,
-            reservations,
-            traffic,
-            least=least_output(call),
-            thinking=thinking_tokens(call, is_claude=self._is_claude),
-            may_share=not profile.has_hidden_input,  # a second send would repeat the effects of the server's tools
-            may_use_rest=bool(call.origin.run) and profile.tier in ("", "flex"),  # other rates may be estimates
-            is_live=call.stream and not call.origin.run,
-        )
-
-    async def _gather(self, traffic: Traffic, profile: RequestProfile, budgets: Sequence[tuple[str, Rules]]) -> None:
-        """Hold a caller's first large request briefly, so that it takes no more than its share if others follow."""
-        assert self.reservations is not None, "only a priced request is sized"
-        if traffic.gathers_until_s is None:
-            is_large = 8 * self.reservations.estimate(profile) > min(self._limits.room(*one).left for one in budgets)
-            traffic.gathers_until_s = clock() + GATHER_S * is_large
-        if (wait_s := traffic.gathers_until_s - clock()) > 0:
-            await asyncio.sleep(wait_s)
-
-    async def _enter(
-        self, call: Call, admission: AdmittedRequest, budgets: Sequence[tuple[str, Rules]]
-    ) -> AdmittedRequest:
-        charge, flow = admission.charge, flow_of(call)
-        charge.run = call.origin.run
-        charge.tokens, charge.least = self.estimator.rate_tokens(clock(), admission.asked)
-        if call.is_local and self._price is None:
-            budgets = []
-        self._limits.check_size(admission.charge)
-        try:
-            is_reserved = (self._server, flow) not in self._limits.queues and self._reserve(admission, budgets) is None
-            if not (is_reserved and self._limits.try_enter(admission.charge)):
-                with clock_stopped(call.origin.mark), marked_held() if call.may_wait else nullcontext():
-                    waiting = self._wait(flow, admission, () if is_reserved else budgets)
-                    await (waiting if call.may_wait else _briefly(waiting))
+            if admission is not None and not self._try_enter(call, admission):
+                await self._enter(call, admission)
             if call.origin.run:  # an end since the first check has closed its account, which then limits nothing
                 await self._limits.require_active(call.origin)
         except BaseException:
@@ -172,67 +92,195 @@ class AdmissionControl:
             raise
         return admission
 
-    async def _wait(self, flow: Flow, admission: AdmittedRequest, budgets: Sequence[tuple[str, Rules]]) -> None:
-        """Wait for quota, leaving the endpoint's slot to other callers. budgets: those still to be reserved.
+    def release(self, admission: AdmittedRequest | None, tokens: int = 0, money: int = 0) -> None:
+        """Release what a request holds, and charge what it has used."""
+        if admission is None:
+            return
+        self._limits.leave(admission.charge, tokens=tokens, money=money)
+        self._release_slot(admission)
+        if admission.traffic is not None:
+            admission.traffic.unreserved -= admission.unreserved
+
+    def _describe(self, call: Call, limited: list[tuple[str, Rules]], sizing: OutputSizing | None) -> AdmittedRequest:
+        """Return a request with the charge that it has if it is sent unchanged."""
+        profile = profile_of(call)
+        admission = AdmittedRequest(profile, profile, Charge([account for account, _ in limited]), sizing=sizing)
+        admission.charge.run = call.origin.run
+        budgets = [one for one in limited if one[1].money]
+        if budgets and self.reservations is not None:
+            admission.budgets = budgets
+            admission.traffic = self._traffic_of((call.origin.run, call.origin.user, call.origin.program))
+        elif budgets and not (self._allows_unpriced or call.is_local):
+            raise UnknownPrice
+        self._set_charge(admission, profile)
+        return admission
+
+    def _traffic_of(self, caller: tuple[str, ...]) -> Traffic:
+        traffic = self._traffic.pop(caller, None) or Traffic()
+        self._traffic[caller] = traffic
+        if len(self._traffic) > MAX_CALLERS:
+            del self._traffic[next(iter(self._traffic))]
+        return traffic
+
+    def _set_charge(self, admission: AdmittedRequest, profile: RequestProfile) -> None:
+        """Set what a request takes from its limits if it is sent with this profile."""
+        now_s = clock()
+        charge = admission.charge
+        admission.profile = profile
+        charge.tokens, charge.least = self.estimator.rate_tokens(now_s, profile)
+        reservations = self.reservations
+        if admission.budgets and reservations is not None:
+            admission.risk = reservations.risk(profile)
+            admission.estimate = reservations.estimate(profile)
+            excess = reservations.excess(now_s, admission.risk)
+            charge.money = admission.estimate + excess
+            charge.if_lost = reservations.if_lost(profile) + excess
+            if profile is admission.asked:
+                charge.unlowered = charge.money
+
+    def _try_enter(self, call: Call, admission: AdmittedRequest) -> bool:
+        """Admit a request if it needs neither sizing nor a wait, as most do."""
+        if self._limits.queues and (self._server, flow_of(call)) in self._limits.queues:
+            return False
+        if not self._is_ample(admission) or self._take_slot(admission) is not None:
+            return False
+        if self._limits.try_enter(admission.charge):
+            return True
+        self._release_slot(admission)
+        return False
+
+    def _is_ample(self, admission: AdmittedRequest) -> bool:
+        worst_case = admission.charge.unlowered
+        for budget in admission.budgets:
+            is_small = worst_case * SHARES <= self._limits.free_budget(*budget)
+            if not (is_small or self._limits.room(*budget).is_ample_for(worst_case)):
+                return False
+        return True
+
+    async def _enter(self, call: Call, admission: AdmittedRequest) -> None:
+        """Queue a request, and count it among its caller's traffic."""
+        charge = admission.charge
+        self._limits.check_size(charge)
+        traffic = admission.traffic or Traffic()
+        admission.sizing = admission.sizing or self._sizing_of(call, admission)
+        worst_case = charge.unlowered
+        traffic.waiting += 1
+        traffic.unreserved += worst_case
+        try:
+            with clock_stopped(call.origin.mark), marked_held() if call.may_wait else nullcontext():
+                waiting = self._wait(call, admission)
+                await (waiting if call.may_wait else _briefly(waiting))
+            admission.unreserved = charge.unlowered - charge.money
+        finally:
+            traffic.waiting -= 1
+            traffic.unreserved += admission.unreserved - worst_case
+
+    def _sizing_of(self, call: Call, admission: AdmittedRequest) -> OutputSizing | None:
+        """Return the means to fit a request's output limit to its budgets, or None if it must stay as it is."""
+        profile = admission.asked
+        if admission.traffic is None or self.reservations is None or not self.is_paid:
+            return None
+        if profile.is_background or not (call.may_lower_output and has_output_limit_field(call, profile)):
+            return None
+        return OutputSizing(
+            profile,
+            self.reservations,
+            admission.traffic,
+            accepted=least_output(call),
+            thinking=thinking_tokens(call, is_claude=self._is_claude),
+            # An added limit counts against the context window, and a second send repeats the effects of server tools.
+            may_share=profile.max_output is not None and not profile.has_hidden_input,
+            may_use_rest=bool(call.origin.run) and profile.tier in ("", "flex"),  # other rates may be estimates
+        )
+
+    async def _wait(self, call: Call, admission: AdmittedRequest) -> None:
+        """Wait for quota, leaving the endpoint's slot to other callers.
 
         The flow's turn ends only once the request has a slot again, so at most one of its requests holds unused quota.
         """
-        began_s, released = clock(), nullcontext() if self._throttle is None else self._throttle.released(flow)
+        flow = flow_of(call)
+        until_s = clock() + WAIT_S
+        released = nullcontext() if self._throttle is None else self._throttle.released(flow)
         async with AsyncExitStack() as turn, released:
             await turn.enter_async_context(self._limits.queues.turn((self._server, flow), admission.charge, WAIT_S))
-            while (account := self._reserve(admission, budgets)) is not None:
-                assert self.reservations is not None, "only a priced request can lack a slot"
-                worst_case = self.reservations.worst_case(admission.asked)
+            await self._gather(admission)
+            while True:
+                self._fit(admission)
+                full_account = self._take_slot(admission)
+                if full_account is not None:
+                    await self._wait_for_slot(admission, full_account, until_s)
+                    continue
                 try:
-                    with self._limits.waiting_unbounded(admission.charge, account, worst_case):
-                        async with asyncio.timeout(began_s + WAIT_S - clock()):
-                            await self.reservations.released()
-                except TimeoutError:
-                    why = f"the budget of {name_of(account)} allows few concurrent calls of unknown cost; raise it"
-                    raise Overloaded(f"no quota within {WAIT_S:g} s: {why}", retry_after_s=10.0) from None
-            await self._limits.enter(admission.charge)
+                    return await self._limits.enter(admission.charge)
+                except BudgetUsedUp:  # others have spent meanwhile
+                    self._release_slot(admission)
+                    if call.origin.run:
+                        await self._limits.require_active(call.origin)
+                    if not self._lower_ceiling(admission):
+                        raise
 
-    def _reserve(self, admission: AdmittedRequest, budgets: Sequence[tuple[str, Rules]]) -> str | None:
-        """Size the budget reservation.
+    async def _gather(self, admission: AdmittedRequest) -> None:
+        """Hold a large request briefly if it may start a burst, here or on other nodes."""
+        sizing = admission.sizing
+        if sizing is None or not (sizing.may_share and sizing.traffic.gather_s) or self._is_ample(admission):
+            return
+        if not all(self._limits.room(*one).running for one in admission.budgets):
+            self._limits.show_interest(admission.budgets)
+            await asyncio.sleep(sizing.traffic.gather_s)
+            sizing.traffic.gather_s = 0.0
 
-        If the request's cost has no known bound and an account has no free slot for it, return that account instead.
-        """
-        if not budgets or (self._price is None and self._allows_unpriced):
+    def _fit(self, admission: AdmittedRequest) -> None:
+        """Set a request's charge for the output limit that its budgets allow now."""
+        asked = admission.asked
+        sizing = admission.sizing
+        self._set_charge(admission, asked)
+        if sizing is None or (sizing.ceiling is None and self._is_ample(admission)):
+            return
+        rooms = self._limits.rooms(admission.charge.accounts)
+        longest = self.estimator.longest_output(asked) // asked.choices
+        tokens = sizing.limit(rooms, longest, admission.charge.money - admission.estimate) if rooms else longest
+        if tokens < longest:
+            self._set_charge(admission, msgspec.structs.replace(asked, max_output=tokens))
+
+    def _lower_ceiling(self, admission: AdmittedRequest) -> bool:
+        """Return whether a request that the ledger has refused can ask for less. Raises BudgetUsedUp after a cut."""
+        sizing = admission.sizing
+        if sizing is None:
+            return False
+        tried = self.estimator.longest_output(admission.profile) // admission.profile.choices
+        tried = min(tried, sizing.ceiling or tried)
+        if tried > sizing.least and sizing.may_use_rest:
+            sizing.ceiling = int(tried * USABLE_SHARE)
+            return True
+        if sizing.cut_at:
+            raise self._limits.cut_short(admission.charge, sizing.cut_at) from None
+        return False
+
+    def _take_slot(self, admission: AdmittedRequest) -> str | None:
+        """Take a slot for a request whose cost has no known bound, or else return the account that has none free."""
+        if admission.risk == "none" or self.reservations is None or not self.is_paid:
             return None
-        if (reservations := self.reservations) is None:
-            raise UnknownPrice
-        profile = self._fitted(admission, budgets)
-        if (risk := reservations.risk(profile)) != "none" and self.is_paid:
-            room = min((self._limits.room(*one) for one in budgets), key=lambda room: room.left)
-            if reservations.try_acquire(room.account, risk, profile, room.left):
-                admission.slot = room.account
-            elif risk == "output" and not self.rejects_added_limit and admission.sizing and admission.sizing.may_add:
-                profile, risk = self._fitted(admission, budgets, ADDED_LIMIT), "none"
-            else:
-                return room.account
-        admission.profile, admission.risk, admission.estimate = profile, risk, reservations.estimate(profile)
-        admission.charge.money = admission.estimate + reservations.excess(clock(), risk)
-        admission.charge.unlowered = admission.charge.money
-        if admission.lowered_to is not None:
-            unlowered = msgspec.structs.replace(profile, max_output=admission.asked.max_output or ADDED_LIMIT)
-            admission.charge.unlowered += reservations.estimate(unlowered) - admission.estimate
-            admission.charge.tokens, admission.charge.least = self.estimator.rate_tokens(clock(), profile)
+        room = min((self._limits.room(*one) for one in admission.budgets), key=lambda room: room.left)
+        if not self.reservations.try_acquire(room.account, admission.risk, admission.profile, room.left):
+            return room.account
+        admission.slot = room.account
         return None
 
-    def _fitted(
-        self, admission: AdmittedRequest, budgets: Sequence[tuple[str, Rules]], added: int = 0
-    ) -> RequestProfile:
-        """Return a request's profile at the output limit that its budgets allow now. added: for one without a limit."""
-        asked, sizing, reservations = admission.asked, admission.sizing, self.reservations
-        if sizing is None or reservations is None:
-            return asked
-        longest = added or self.estimator.longest_output(asked) // asked.choices
-        is_small = reservations.estimate(asked) * SHARES <= min(self._limits.free_budget(*one) for one in budgets)
-        if is_small and not added and sizing.ceiling is None:
-            return asked
-        rooms = [self._limits.room(*one) for one in budgets]
-        tokens = sizing.limit(rooms, longest, reservations.excess(clock(), reservations.risk(asked)))
-        return msgspec.structs.replace(asked, max_output=tokens) if added or tokens < longest else asked
+    def _release_slot(self, admission: AdmittedRequest) -> None:
+        if admission.slot is not None and self.reservations is not None:
+            self.reservations.release(admission.slot, admission.risk)
+            admission.slot = None
+
+    async def _wait_for_slot(self, admission: AdmittedRequest, account: str, until_s: float) -> None:
+        assert self.reservations is not None, "only a priced request can lack a slot"
+        worst_case = self.reservations.worst_case(admission.asked)
+        try:
+            with self._limits.waiting_unbounded(admission.charge, account, worst_case):
+                async with asyncio.timeout(until_s - clock()):
+                    await self.reservations.released()
+        except TimeoutError:
+            why = f"the budget of {name_of(account)} allows few concurrent calls of unknown cost; raise it"
+            raise Overloaded(f"no quota within {WAIT_S:g} s: {why}", retry_after_s=10.0) from None
 
 
 async def _briefly(waiting: Awaitable[None]) -> None:

@@ -60,6 +60,9 @@ class CallerQueues:
     def __init__(self) -> None:
         self._queues: dict[Hashable, _Queue] = {}
 
+    def __len__(self) -> int:
+        return len(self._queues)
+
     def __contains__(self, caller: Hashable) -> bool:
         return caller in self._queues
 

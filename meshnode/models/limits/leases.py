@@ -27,6 +27,7 @@ class Charge:
         "budgets",
         "claims",
         "entered",
+        "if_lost",
         "lacks",
         "least",
         "money",
@@ -44,6 +45,7 @@ class Charge:
         self.accounts = accounts
         self.tokens = tokens
         self.money = money
+        self.if_lost = money  # what it is charged if a crash loses its response
         self.unlowered = money  # what it would reserve with its own output limit
         self.run = ""  # the run that it is for, if any
         self.behind = 0  # requests of the same caller that wait for this one; see `caller_queues`
@@ -118,14 +120,16 @@ class QuotaLease:
 
 
 class BudgetLease:
-    """This node's budget lease for one period. Invariant: spent + reserved <= min(held, checkpointed)."""
+    """A node's budget lease for one period. Invariants: spent + reserved <= held; spent + if_lost <= checkpointed."""
 
-    __slots__ = ("checkpointed", "held", "inherited", "period", "reported", "reserved", "spent")
+    __slots__ = ("checkpointed", "expected", "held", "if_lost", "inherited", "period", "reported", "reserved", "spent")
 
     def __init__(self, period: int, spent: int = 0) -> None:
         self.period = period
         self.spent = self.held = self.reported = self.checkpointed = spent
         self.reserved = 0
+        self.if_lost = 0  # the part of `reserved` that a crash would charge
+        self.expected = 0  # the spending of the next few seconds, as of the last Take
         self.inherited = 0  # the part of `spent` that only the ledger knew of
 
 

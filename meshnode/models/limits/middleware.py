@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Awaitable
 from functools import partial
 
 import msgspec
@@ -13,13 +14,13 @@ from meshnode.core.config.vendors import vendor_of
 from meshnode.core.host.setup_advice import set_price
 from meshnode.core.text.section_names import model_section
 from meshnode.errors import BudgetUsedUp, Closed, InvalidInput, Unreachable
-from meshnode.models.endpoints.billable import mark_usage, marked_usage
+from meshnode.models.endpoints.billable import marked_usage
 from meshnode.models.limits.accounts import accounts_of, server_account
 from meshnode.models.limits.admission import AdmissionControl, AdmittedRequest, UnknownPrice
 from meshnode.models.limits.learned_limits import MINUTE_S, RateLimitLearner, reported_limits
-from meshnode.models.limits.leases import Charge
-from meshnode.models.limits.output_limit import is_cut_short, read_whole, with_output_limit
-from meshnode.models.limits.output_sizing import MAX_SENDS
+from meshnode.models.limits.lowered_requests import LoweredRequest
+from meshnode.models.limits.output_limit import with_output_limit
+from meshnode.models.limits.output_sizing import OutputSizing
 from meshnode.models.limits.price_list import spelling_hint
 from meshnode.models.limits.prices import price_of
 from meshnode.models.limits.request_profile import profile_of
@@ -29,10 +30,15 @@ from meshnode.models.middleware.throttle import Throttle
 from meshnode.models.request_types import Answer, Backend, Call, Usage, UsageDetails
 from meshnode.models.responses.upstream_errors import SHOULD_RETRY
 from meshnode.models.responses.verdicts import UNLISTED_MODEL
+from meshnode.recovery import Reason
 
 log = structlog.get_logger("meshnode.models")
 
 MAX_SUPPLIED_PRICES = 16
+
+
+class SenderDied(Exception):
+    """The process that was sending a request has died, and its response with it."""
 
 
 def warn_without_price(name: str, settings: ModelSettings) -> None:
@@ -105,34 +111,41 @@ class _LimitedBackend:
         listed = None if price is None else price.listed
         self._is_openai = listed is not None and listed.provider in ("openai", "azure")
 
-    async def answer(self, call: Call) -> Answer:
-        """Admit, send and settle a request."""
+    async def answer(self, call: Call, sizing: OutputSizing | None = None) -> Answer:
+        """Admit, send and settle a request. sizing: that of its earlier sends, if there were any."""
         if self._price is None and call.price is not None:
             return await self._at_price(call.price).answer(call)
         if self._control.is_paid:
             await self._limits.catch_up_after_gap()
-        admission = None
         while True:
             try:
                 if call.origin.run:
                     await self._limits.require_active(call.origin)
-                admission = None if self._limits.is_open else await self._control.admit(call, admission)
+                admission = None if self._limits.is_open else await self._control.admit(call, sizing)
             except BudgetUsedUp as error:
-                return limit_error(str(error), reason=error.code, run_id=error.run_id)
+                return _budget_error(error)
             except UnknownPrice:
                 return self._unknown_price_error(call)
             except InvalidInput as error:
                 return limit_error(str(error))
             if admission and call.origin.run and self._limits.has_missed_budget(admission.charge, accounts_of(call)):
                 self._control.release(admission)
-            elif admission is None or admission.lowered_to is None:
+            else:
                 break
-            elif (response := await self._send_lowered(call, admission, admission.lowered_to)) is not None:
-                return response
+        if admission is None or admission.lowered_to is None:
+            return await self._start(call, admission)
+        lowered = with_output_limit(call, admission.lowered_to, is_openai=self._is_openai)
+        request = LoweredRequest(call, admission, self._limits, self.answer)
+        try:
+            return await request.outcome(self._start(lowered, admission))
+        except BudgetUsedUp as error:
+            return _budget_error(error)
+
+    def _start(self, call: Call, admission: AdmittedRequest | None) -> Awaitable[Answer]:
         request = self._send(call, admission)
         if not self._control.is_paid:  # aborting it frees its server, and there is no cost to learn
-            return await request
-        return await self._limits.abandoned.shield(request, is_stream=call.stream)
+            return request
+        return self._limits.abandoned.shield(request, is_stream=call.stream)
 
     def _at_price(self, price: tuple[float, float]) -> _LimitedBackend:
         """Return this endpoint's accounting at the price that a job has supplied."""
@@ -153,40 +166,16 @@ class _LimitedBackend:
             name if is_vendors or self._unpriced else self._settings.model or name, self._settings.base
         ):
             message = f"{hint} If the name is right: {message}"
-        return limit_error(message, reason=UNLISTED_MODEL if hint or is_vendors else "")
-
-    async def _send_lowered(self, call: Call, admission: AdmittedRequest, tokens: int) -> Answer | None:
-        """Return a response once it is known to be complete, so that no caller or cache gets a truncated one.
-
-        None if the request must be sent again.
-        """
-        sizing, lowered = admission.sizing, with_output_limit(call, tokens, is_openai=self._is_openai)
-        assert sizing is not None, "only a sized request is lowered"
-        response = await self._limits.abandoned.shield(self._send(lowered, admission), is_stream=call.stream)
-        whole = await read_whole(response)
-        if not is_cut_short(response, tokens):
-            return whole
-        mark_usage(None)
-        sizing.sends, sizing.ceiling, was_shared = sizing.sends + 1, None, sizing.may_share
-        if response.status < 400:
-            sizing.cut_at = tokens
-            admission.discarded = (response.usage and response.usage.money) or admission.discarded
-        else:
-            sizing.may_share = False
-            self._control.rejects_added_limit |= admission.asked.max_output is None
-        if sizing.sends < MAX_SENDS and (response.status < 400 or was_shared):
-            return None
-        # A paused job resumes once the budget has this much room, which must be worth paying for the request again.
-        need = Charge(admission.charge.accounts, 0, 2 * admission.charge.money)
-        need.run = call.origin.run
-        error = self._limits.cut_short(need, tokens)
-        return limit_error(str(error), reason=error.code, run_id=error.run_id)
+        return limit_error(message, reason=UNLISTED_MODEL if hint or is_vendors else Reason.UNKNOWN_PRICE)
 
     async def _send(self, call: Call, admission: AdmittedRequest | None) -> Answer:
         try:
             answer = await self._backend(call)
         except (Unreachable, Closed):
             self._control.release(admission)
+            raise
+        except SenderDied:
+            self._settle(call, admission, None, is_lost=True)
             raise
         except BaseException:
             self._settle(call, admission, marked_usage())  # the request was sent and may be billed
@@ -207,7 +196,9 @@ class _LimitedBackend:
                 self._learn_limits(answer)
         return answer
 
-    def _settle(self, call: Call, admission: AdmittedRequest | None, usage: Usage | None) -> None:
+    def _settle(
+        self, call: Call, admission: AdmittedRequest | None, usage: Usage | None, *, is_lost: bool = False
+    ) -> None:
         """Record the cost of a request that reached the model, and report it to the caller in `usage.money`."""
         usage = usage or Usage(estimated=True)
         counted = usage
@@ -222,17 +213,17 @@ class _LimitedBackend:
             reserved = admission.charge.money
             if counted is usage:
                 self._estimator.learn(clock(), admission.profile, usage)
-                if admission.sizing is not None:
-                    admission.sizing.traffic.outputs.append(usage.completion // admission.profile.choices)
+                if admission.traffic is not None:
+                    admission.traffic.outputs.append(usage.completion // admission.profile.choices)
             if reserved and cost is not None and self._reservations is not None:
                 if usage.estimated:
-                    cost = max(cost, self._unreported_cost(admission, usage))
+                    cost = max(cost, admission.charge.if_lost if is_lost else self._unreported_cost(admission, usage))
                 risk, estimate = admission.risk, admission.estimate
                 self._reservations.learn(clock(), risk, estimate=estimate, reserved=reserved, cost=cost)
         self._spending.record(self._name, call.origin, counted, cost, is_confirmed=not usage.estimated)
         self._control.release(admission, self._estimator.counted(counted), cost or 0)
-        if cost is not None and admission is not None:
-            cost += admission.discarded
+        if cost is not None and admission is not None and admission.sizing is not None:
+            cost += admission.sizing.discarded
         written, tier = (0, "") if usage.details is None else (usage.details.written, usage.details.tier)
         usage.money, usage.details = cost, UsageDetails(written, tier=tier) if written or tier else None
 
@@ -255,6 +246,10 @@ class _LimitedBackend:
             update = None if is_rate_limited else learner.on_unreported(clock(), learned)
         if update is not None:
             limits.learn(self._server, update)
+
+
+def _budget_error(error: BudgetUsedUp) -> Answer:
+    return limit_error(str(error), reason=error.code, run_id=error.run_id)
 
 
 def limit_error(message: str, **details: str) -> Answer:

@@ -1,4 +1,4 @@
-"""Lowers a request's output limit in any API format, and recognizes a response that the limit has cut short."""
+"""Lowers a request's output limit in any API format."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import msgspec
 from meshnode.core.decode_errors import UNDECODABLE
 from meshnode.models.json_bodies import with_fields
 from meshnode.models.limits.request_profile import RequestProfile
-from meshnode.models.request_types import Answer, Call
+from meshnode.models.request_types import Call
 from meshnode.models.translation.reasoning import BUDGETS
 
 MIN_OUTPUT_TOKENS = 16  # the Responses API rejects less
@@ -22,12 +22,8 @@ _NESTED = {
     "options": "num_predict",
     "parameters": "max_new_tokens",
 }
-# Quotes in generated text are escaped, so they do not match.
-_REASON = re.compile(rb'"(?:finish_?|stop_?|done_|completion)?[rR]eason"\s*:\s*"(\w+)"')
-_AT_LIMIT = frozenset({b"length", b"max_tokens", b"max_output_tokens"})
 _THINKING_BUDGET = re.compile(rb'"budget_tokens"\s*:\s*(\d{1,9})')
 _EFFORT = re.compile(rb'"(?:reasoning_)?effort"\s*:\s*"([a-z]+)"')
-_ABOUT_LIMIT = re.compile(rb"max_?(?:completion_|output_?|new_)?tokens", re.I)
 
 
 def least_output(call: Call) -> int:
@@ -75,32 +71,6 @@ def with_output_limit(call: Call, tokens: int, *, is_openai: bool) -> Call:
         elif call.form == "chat":
             changes["max_completion_tokens" if is_openai else "max_tokens"] = tokens
     return msgspec.structs.replace(call, body=with_fields(call.body, changes))
-
-
-def is_cut_short(response: Answer, tokens: int) -> bool:
-    """Return whether a response that has been read has ended at an output limit, or rejects that limit."""
-    body = response.body or b""
-    if response.status >= 400:
-        return response.status in (400, 422) and _ABOUT_LIMIT.search(body) is not None
-    if reasons := _REASON.findall(body):
-        return any(reason.lower() in _AT_LIMIT for reason in reasons)
-    return response.usage is not None and response.usage.completion >= tokens
-
-
-def stop_reasons(body: bytes) -> bytes:
-    """Return the parts of a successful response that `is_cut_short` reads."""
-    return b",".join(found[0] for found in _REASON.finditer(body))
-
-
-async def read_whole(response: Answer) -> Answer:
-    """Read a response into its `body`, and return it in its original form: a stream is then one piece."""
-    if response.body is not None:
-        return response
-    try:
-        whole = Answer(response.status, await response.read(), usage=response.usage)
-    finally:
-        await response.aclose()
-    return Answer(response.status, chunks=whole.chunks, headers=response.headers, endpoint=response.endpoint)
 
 
 def _decoded(call: Call, name: str) -> Any:

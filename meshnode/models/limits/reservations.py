@@ -1,7 +1,8 @@
 """Sizes budget reservations, and limits the concurrency of requests whose cost has no known bound.
 
 A text request with a maximum output reserves its worst case. Any other request reserves an estimate and can overshoot
-the budget, so these start slowly: one at a time, plus one for each response that stayed within its reservation.
+the budget, so these start slowly: as many as the budget covers at their worst, but at least one, plus one for each
+response that stayed within its reservation.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from msgspec.structs import replace
 
 from meshnode.models.limits.prices import Price
 from meshnode.models.limits.request_profile import RequestProfile
-from meshnode.models.limits.token_estimator import DECAY, MAX_OUTPUT_TOKENS, TokenEstimator
+from meshnode.models.limits.token_estimator import DECAY, TokenEstimator
 from meshnode.models.request_types import Usage, UsageDetails
 
 #: The part of a request's cost that has no known bound.
@@ -50,6 +51,10 @@ class Reservations:
         """Return the highest cost that the request itself indicates."""
         return self._cost(profile, self._prompt(profile), self._estimator.longest_output(profile))
 
+    def if_lost(self, profile: RequestProfile) -> int:
+        """Return the part of the estimate to charge if a crash loses the response."""
+        return self._cost(profile, self._prompt(profile), self._estimator.lost_output(profile))
+
     def affordable_output(self, profile: RequestProfile, money: int) -> int:
         """Return the highest output limit, up to the request's own, whose estimate is within an amount; -1 if none."""
         limits = range(self._estimator.longest_output(profile) // profile.choices + 1)
@@ -68,17 +73,20 @@ class Reservations:
             self._allowed[risk] = 1 if cost > reserved else min(self._allowed[risk] + 1, MAX_CONCURRENT[risk])
 
     def try_acquire(self, account: str, risk: Risk, profile: RequestProfile, left: int) -> bool:
-        """Take a slot if one is free, or if the budget that is `left` covers the worst case of all running requests."""
+        """Take a slot if one is free. A request whose worst case is covered by what is `left` always gets one."""
         running = self._running[account, risk]
-        if running >= self._allowed[risk] and (running + 1) * self.worst_case(profile) > left:
-            return False
+        earned = self._allowed[risk]
+        if running >= earned:
+            covered = left // max(1, self.worst_case(profile))
+            if running >= max(covered, min(covered + earned - 1, MAX_CONCURRENT[risk])):
+                return False
         self._running[account, risk] += 1
         return True
 
     def worst_case(self, profile: RequestProfile) -> int:
         """Return the cost of a request of unknown cost with the longest possible prompt and output."""
         prompt = self._prompt(profile) if self.risk(profile) == "output" else self._context
-        output = MAX_OUTPUT_TOKENS if profile.max_output is None else profile.max_output
+        output = self._estimator.max_output if profile.max_output is None else profile.max_output
         return self._cost(profile, prompt, output * profile.choices)
 
     def release(self, account: str, risk: Risk) -> None:

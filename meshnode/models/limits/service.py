@@ -18,7 +18,20 @@ from typing import Any, ClassVar
 import structlog
 
 from channels.transport import ChannelName
-from consensus.machines.ledger import NANO, NONE, BudgetGrant, By, Kind, Ledger, Limit, Period, Rules, Take, Taken
+from consensus.machines.ledger import (
+    NANO,
+    NONE,
+    SILENT_MS,
+    BudgetGrant,
+    By,
+    Kind,
+    Ledger,
+    Limit,
+    Period,
+    Rules,
+    Take,
+    Taken,
+)
 from meshnode.core.fan_out import request_all
 from meshnode.core.lease_clock import lease_clock
 from meshnode.core.text.money import distinct_dollars
@@ -28,7 +41,7 @@ from meshnode.models.limits.abandoned_requests import AbandonedRequests
 from meshnode.models.limits.accounts import format_limit, format_limits, name_of, split_server
 from meshnode.models.limits.background_responses import BackgroundResponses
 from meshnode.models.limits.budget_delays import BudgetDelays
-from meshnode.models.limits.budget_refusals import BudgetRefusals
+from meshnode.models.limits.budget_refusals import BudgetRefusals, advised_limit, limit_command
 from meshnode.models.limits.caller_queues import CallerQueues
 from meshnode.models.limits.configured_limits import ConfiguredLimits
 from meshnode.models.limits.leases import Charge
@@ -51,6 +64,7 @@ SYNC_S = 2.0  # a limited call waits this long for a leader on a node that has o
 GAP_S = 2.0  # without a paid request for this long, a node confirms its copy of the limits
 ANNOUNCE_TIMEOUT_S = 1.0
 OPENING_POLL_S = 0.2
+INTEREST_MS = 1000  # a node that has leased nothing yet counts as a user of a budget for this long
 MAX_KNOWN_RUNS = 256
 
 clock = lease_clock
@@ -122,8 +136,27 @@ class LimitService:
     def room(self, account: str, rules: Rules) -> Room:
         """Return what remains of an account's budget, as far as this node knows."""
         period, lease, own = self._budget(account, rules)
-        left = rules.money - period.spent() - max(0, own.spent - lease.spent)
-        return Room(account, left, self.free_budget(account, rules), own.running)
+        log_ms = self._mesh.state.machine.log_ms
+        free = self.free_budget(account, rules)
+        left = free + own.reserved
+        nodes = 1
+        for other in period.purses.values():
+            if other is not lease and other.heard_ms >= log_ms - SILENT_MS:
+                left += other.held - other.spent
+                nodes += other.held > other.spent or (not other.held and other.heard_ms >= log_ms - INTEREST_MS)
+        return Room(account, left, free, own.reserved, own.running, nodes)
+
+    def rooms(self, accounts: Sequence[str]) -> list[Room]:
+        """Return the `room` of each of these accounts that has a budget."""
+        limited = ((account, self.ledger.rules(account) or NONE) for account in accounts)
+        return [self.room(account, rules) for account, rules in limited if rules.money]
+
+    def show_interest(self, budgets: Sequence[tuple[str, Rules]]) -> None:
+        """Let other nodes see that this one is about to use these budgets."""
+        assert self._shares is not None, "call rules() first"
+        for account, rules in budgets:
+            self._shares.show_interest(clock(), account, rules)
+        self._schedule_renewal()
 
     def free_budget(self, account: str, rules: Rules) -> int:
         """Return the part of a budget that is not spent, reserved here or leased elsewhere. Faster than `room`."""
@@ -505,15 +538,15 @@ class LimitService:
         if kind != "money":
             return f"the limit of {name_of(account)}: {format_limit(rules, kind)}"
         # Later responses may show that the requests need their whole limits. Other nodes probably have as many.
-        room, nodes = self.room(account, rules), max(1, len(self._budget(account, rules)[0].purses))
+        room = self.room(account, rules)
         requests = room.running + sum(1 + one.behind for one in self._futures if account in one.accounts)
-        enough = max(rules.money - room.left + nodes * requests * charge.unlowered, 2 * rules.money)
+        enough = max(rules.money - room.left + room.nodes * requests * charge.unlowered, 2 * rules.money)
         return self._delays.describe(clock(), account, rules, "which other requests have reserved", enough)
 
     def cut_short(self, charge: Charge, tokens: int) -> BudgetUsedUp:
         """Return the error for a response that needed more than the output tokens which its budgets covered."""
-        budgets = ((one, rules) for one in charge.accounts if (rules := self.ledger.rules(one)) and rules.money)
-        _, account = min(((self.room(*one).left, one[0]) for one in budgets), default=(0, charge.accounts[0]))
+        remainders = ((room.left, room.account) for room in self.rooms(charge.accounts))
+        _, account = min(remainders, default=(0, charge.accounts[0]))
         return self._used_up(
             account, charge, f"the response needs more than the {tokens:,} output tokens that were left"
         )
@@ -521,8 +554,10 @@ class LimitService:
     def _used_up(self, account: str, charge: Charge, detail: str = "") -> BudgetUsedUp:
         rules = self.ledger.rules(account) or Rules()
         scope, _, name = account.removesuffix(COPY_SUFFIX).partition(" ")
-        for run_id in (charge.run, *jobs_stopped_by(self._mesh, charge.run, account)):
-            self._refusals.add(run_id, account, charge.money)
+        reservation = max(charge.money, charge.unlowered)
+        owner = name if scope == "run" else ""  # differs for a run inside a job
+        for run_id in (charge.run, owner, *jobs_stopped_by(self._mesh, charge.run, account)):
+            self._refusals.add(run_id, account, charge.money, reservation)
         message, remedy = f"the budget of {name_of(account)} is used up ({format_limit(rules, 'money')})", "raise it"
         if detail:
             message += f": {detail}"
@@ -532,8 +567,8 @@ class LimitService:
             remedy = "send a shorter prompt or a lower max_tokens, or raise the budget"
         if scope == "run":
             return BudgetUsedUp(message, run_id=name)
-        flag = "" if scope == "model" else f"--{scope} "
-        return BudgetUsedUp(f"{message}; to continue, {remedy}: meshnode models limit {flag}{name} --budget AMOUNT")
+        advised_usd = advised_limit(rules.money, self.room(account, rules).left, reservation)
+        return BudgetUsedUp(f"{message}; to continue, {remedy}: {limit_command(account, advised_usd, rules.per)}")
 
 
 def _is_of(runs: Collection[str], charge: Charge, account: str) -> bool:

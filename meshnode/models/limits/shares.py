@@ -19,9 +19,9 @@ delay ends can a minute's usage exceed a rate limit, by the grants of those extr
 Unused quota expires but still counts against its limit. A request is therefore parked, with nothing leased for it,
 until the local ledger replica shows room in all its accounts. `turns` makes other nodes leave that room.
 
-Budget leases outlive the process. An upper bound on spending is checkpointed in advance, an eighth of the remaining
-lease at a time, so that few requests cause a write. After a restart the node resumes in the same epoch: interrupted
-requests count at their worst-case price, and the rest is released.
+Budget leases outlive the process. The amount that a crash would charge is checkpointed a little in advance, so that few
+requests cause a write. After a restart the node resumes in the same epoch: interrupted requests count at their
+`Charge.if_lost`, and the rest is released.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ _USABLE_S = 1.0  # a grant stays valid for at least this long after the usual la
 _LOOKAHEAD_S = 2.0  # a small request is not parked if there is room this soon
 _FIRST_S = 0.25  # shortest window for estimating demand
 _MAX_LEASED_AHEAD = 64  # requests of one caller to lease for, assuming that they resemble its first
-_CHECKPOINT_STEPS = 8  # each checkpoint covers 1/8 of the remaining lease
+_CHECKPOINT_STEPS = 8  # each checkpoint covers at most 1/8 of the remaining lease
 #: Serial number jump that exceeds any Take still in flight from a previous process.
 _SERIAL_JUMP = 1 << 20
 
@@ -56,10 +56,10 @@ _NOTHING: frozenset[str] = frozenset()
 
 
 class CheckpointStore(Protocol):
-    """Storage for an upper bound on a node's spending. Writes must survive a process crash."""
+    """Storage for the amount that a crash would charge a node. Writes must survive a process crash."""
 
     def keep(self, account: str, period: int, money: int, inherited: int = 0) -> bool:
-        """Record the upper bound for an account and period, and its part from earlier. False if the write fails."""
+        """Record the amount for an account and period, and its part from earlier. False if the write fails."""
         ...
 
     def drop(self, account: str) -> None:
@@ -131,6 +131,13 @@ class Shares:
         short = {each.lacks[0] for each in self.waiting if each.lacks is not None} if self.waiting else _NOTHING
         return short.isdisjoint(charge.accounts) and self._try_admit(now_s, charge)
 
+    def show_interest(self, now_s: float, account: str, rules: Rules) -> None:
+        """Report to the ledger soon, so that other nodes see that this one is about to use a budget."""
+        share = self._leases(account)
+        share.budget_for(self._open_period(share, rules))
+        share.used_s = now_s
+        self._schedule(max(now_s, self._last_take_s + SOON_S))
+
     def too_large(self, charge: Charge) -> str | None:
         """Return an account whose token limit the charge can never fit."""
         for account in charge.accounts:
@@ -170,8 +177,9 @@ class Shares:
                 share.used_s = now_s
                 if budget is not None:
                     budget.reserved -= charge.money
+                    budget.if_lost -= charge.if_lost
                     budget.spent += money
-                    if budget.spent + budget.reserved > budget.checkpointed:
+                    if budget.spent + budget.if_lost > budget.checkpointed:
                         self._checkpoint(share, budget)
                 if tokens > charge.tokens:
                     share.slices["tokens"].owe(now_s, tokens - charge.tokens)
@@ -361,7 +369,8 @@ class Shares:
             share.used_s = now_s
             if rules.money and (budget := share.budget) is not None:
                 budget.reserved += charge.money
-                if budget.spent + budget.reserved > budget.checkpointed:
+                budget.if_lost += charge.if_lost
+                if budget.spent + budget.if_lost > budget.checkpointed:
                     self._checkpoint(share, budget)
             if share.is_low(now_s, rules):
                 self._schedule(max(now_s, self._last_take_s + AGAIN_S, share.not_before_s))
@@ -382,10 +391,10 @@ class Shares:
         return period
 
     def _checkpoint(self, share: AccountLeases, budget: BudgetLease) -> None:
-        """Checkpoint a new upper bound on spending. It is exact if no request is in flight."""
-        covered = budget.spent + budget.reserved
-        margin = max(0, budget.held - covered) // _CHECKPOINT_STEPS if budget.reserved else 0
-        budget.checkpointed = covered + margin
+        """Checkpoint the amount that a crash would charge. It is exact if no request is in flight."""
+        spare = max(0, budget.held - budget.spent - budget.reserved)
+        margin = min(spare, budget.expected + budget.if_lost) // _CHECKPOINT_STEPS if budget.reserved else 0
+        budget.checkpointed = budget.spent + budget.if_lost + margin
         if self._checkpoints is not None and not self._checkpoints.keep(
             share.account, budget.period, budget.checkpointed, budget.inherited
         ):
@@ -444,13 +453,15 @@ class Shares:
             covered = budget.spent + budget.reserved
             need = covered + (first.money if first is not None else 0)
             queued = covered + sum(charge.money for charge in waiting)
-            ahead = math.ceil(max(0, covered - budget.reported) / elapsed_s * MONEY_S)
-            budget.reported = covered
+            budget.expected = math.ceil((budget.spent - budget.reported) / elapsed_s * MONEY_S)
+            budget.reported = budget.spent
+            # Reservations are far above the spending, so extrapolating them would take the budget from other nodes.
+            ahead = budget.expected + budget.reserved // 8
             wants = covered if is_idle or share.gives_back else queued + ahead
             share.gives_back = False
             if wants < budget.held:
                 budget.held = wants  # treat it as released, whatever the outcome of the Take
-            if covered < budget.checkpointed:
+            if budget.spent + budget.if_lost < budget.checkpointed:
                 self._checkpoint(share, budget)
             yield Want(account, "money", need, wants, budget.spent, budget.period)
 

@@ -1,4 +1,4 @@
-"""Checkpoints an upper bound on this node's spending, to recover its budget leases after a crash.
+"""Checkpoints this node's spending and an estimate for its requests in flight, to recover its leases after a crash.
 
 A checkpoint is only trusted within the same boot. A power loss can drop recent writes, so after a reboot the node's
 entire lease counts as spent.
@@ -73,7 +73,7 @@ class SpendCheckpoint:
                 self._linked.add(run_id)
 
     def keep(self, account: str, period: int, money: int, inherited: int = 0) -> bool:
-        """Record the upper bound for an account and period. Return False if the write fails.
+        """Record the amount for an account and period. Return False if the write fails.
 
         inherited: the part of it that was spent before the first call, and is not that of an interrupted request.
         """

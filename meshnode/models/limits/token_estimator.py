@@ -5,12 +5,16 @@ from __future__ import annotations
 import math
 from typing import TypeVar
 
+from meshnode.models.limits.price_list import ListedModel
 from meshnode.models.limits.request_profile import RequestProfile
 from meshnode.models.request_types import Usage
 
 DEFAULT_OUTPUT_TOKENS = 4096  # least output reserved for a request that sets no maximum
 MAX_OUTPUT_TOKENS = 128_000  # assumed longest output of any model
 DECAY = 0.98
+#: Lower maxima from the vendors' model pages, by the start of a listed name. The price list has none.
+_MAX_OUTPUTS = {"gpt-4o": 16_384, "gpt-4.1": 32_768, "gpt-4-turbo": 4096, "gemini-2": 65_536, "gemini-3": 65_536}
+_LEAST_LOST_TOKENS = 512
 _MAX_BYTES_PER_TOKEN = 5  # English prose has a little over 4
 _SHORT_BYTES = 4096  # in shorter requests, the chat template distorts the tokens per byte
 _CACHE_S, _LONG_CACHE_S = 300.0, 3600.0
@@ -22,10 +26,20 @@ K = TypeVar("K")
 V = TypeVar("V")
 
 
+def longest_possible_output(listed: ListedModel | None) -> int:
+    """Return the most tokens that a model writes for a request without an output limit."""
+    if listed is None:
+        return MAX_OUTPUT_TOKENS
+    known = (tokens for prefix, tokens in _MAX_OUTPUTS.items() if listed.info.id.startswith(prefix))
+    return min(MAX_OUTPUT_TOKENS, listed.info.context_window or MAX_OUTPUT_TOKENS, *known)
+
+
 class TokenEstimator:
     """Estimates an endpoint's token usage from decaying maxima over recent requests."""
 
-    def __init__(self, api: str) -> None:
+    def __init__(self, api: str, max_output: int = MAX_OUTPUT_TOKENS) -> None:
+        self.max_output = max_output
+        self._has_learned = False
         self._counts_max_output = api not in _COUNTS_ACTUAL_OUTPUT
         self._counts_cache_reads = api != "anthropic"
         self._tokens_per_byte = [0.3, 0.3]  # of short and long requests
@@ -54,8 +68,15 @@ class TokenEstimator:
         """
         most = profile.max_output
         if most is None:
-            most = min(MAX_OUTPUT_TOKENS, max(DEFAULT_OUTPUT_TOKENS, 8 * math.ceil(self._output_tokens)))
+            most = min(self.max_output, max(DEFAULT_OUTPUT_TOKENS, self._generous_output()))
         return most * profile.choices
+
+    def lost_output(self, profile: RequestProfile) -> int:
+        """Return the output tokens to charge if a crash loses the response."""
+        longest = self.longest_output(profile)
+        if not self._has_learned:
+            return longest
+        return min(longest, max(_LEAST_LOST_TOKENS, self._generous_output()) * profile.choices)
 
     def rate_tokens(self, now_s: float, profile: RequestProfile) -> tuple[int, int]:
         """Return the expected and the lowest plausible count against a token limit."""
@@ -75,6 +96,7 @@ class TokenEstimator:
 
     def learn(self, now_s: float, profile: RequestProfile, usage: Usage) -> None:
         """Update the estimates from actual usage."""
+        self._has_learned = True
         self._output_tokens = max(usage.completion / profile.choices, self._output_tokens * DECAY, 1.0)
         if profile.cache_prefix is not None and not self._counts_cache_reads:
             cached = usage.cached + (usage.details.written if usage.details is not None else 0)
@@ -94,6 +116,9 @@ class TokenEstimator:
         """Store a response's context length for requests that continue it."""
         if usage.details is not None and usage.details.response_id:
             _remember(self._responses, usage.details.response_id, usage.prompt + usage.completion)
+
+    def _generous_output(self) -> int:
+        return 8 * math.ceil(self._output_tokens)
 
     def _text(self, profile: RequestProfile) -> int:
         return math.ceil(profile.text_bytes * self._tokens_per_byte[profile.text_bytes > _SHORT_BYTES])

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import base64
 import struct
+import zlib
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from typing import Any
@@ -76,6 +77,16 @@ def usage_of(payloads: list[dict[str, Any]], headers: Mapping[str, str]) -> Usag
             details = UsageDetails(written, tier=tier) if written or tier else None
             return Usage(prompt + read + written, completion, read, details=details)
     return counter.usage
+
+
+def keep_alive(content_type: str) -> bytes:
+    """Return bytes that a client ignores before the first event of a stream."""
+    if content_type.startswith(AWS_EVENTS):  # clients skip an event of an unknown type
+        headers = b"\x0d:message-type\x07\x00\x05event\x0b:event-type\x07\x00\x04ping"
+        lengths = struct.pack(">II", _AWS_PRELUDE.size + len(headers) + 6, len(headers))
+        message = lengths + zlib.crc32(lengths).to_bytes(4) + headers + b"{}"
+        return message + zlib.crc32(message).to_bytes(4)
+    return b"\n\n" if content_type.startswith(EVENTS) else b" "  # not every client of events skips a comment
 
 
 def error_in(payloads: list[dict[str, Any]]) -> str | None:

@@ -68,7 +68,17 @@ async def test_a_response_that_the_budget_cuts_is_an_error_and_is_not_cached(nod
     assert len(vendor.stub.asked) == 2
 
 
-async def test_a_request_goes_without_a_limit_if_the_server_rejects_the_added_one(node, vendor):  # noqa: F811
-    vendor.largest_limit = 100
+@pytest.mark.parametrize("engine", ["lm15", pytest.param("litellm", marks=pytest.mark.slow)])
+async def test_a_lowered_request_that_is_refused_is_sent_again_unchanged(node, vendor, engine):  # noqa: F811
+    assert openai.OpenAI
+    vendor.refuses = lambda limit: limit != LONGEST
     await set_budget([node], 2, "program p")
-    assert await ask_all(lm_for(vendor, max_tokens=None), [200] * 8, is_async=True) == [200] * 8
+    assert await ask_all(lm_for(vendor, engine=engine), [200] * 8, is_async=True) == [200] * 8
+    assert min(vendor.limits) < LONGEST
+
+
+async def test_a_bad_request_gets_its_own_error_although_it_was_lowered(node, vendor):  # noqa: F811
+    vendor.refuses = lambda limit: True
+    await set_budget([node], 0.5, "program p")
+    with pytest.raises(dspy.LMInvalidRequestError, match="not acceptable"):
+        await lm_for(vendor).acall("200")

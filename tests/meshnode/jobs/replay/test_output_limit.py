@@ -7,16 +7,16 @@ import pytest
 
 from meshnode.errors import BudgetUsedUp, Unreachable
 from meshnode.evaluation.spending import spent_on
-from meshnode.models.limits.output_limit import is_cut_short, least_output, with_output_limit
+from meshnode.models.limits.output_limit import least_output, with_output_limit
 from meshnode.models.limits.request_profile import profile_of
 from meshnode.models.limits.run_budget import budget_limit
 from meshnode.models.limits.set_limit import commit_limit
-from meshnode.models.request_types import Answer, Call
+from meshnode.models.request_types import Call
 from tests.meshnode.jobs.replay.conftest import RUN, chat
 from tests.meshnode.jobs.replay.test_attempt_gateway import gated, stop
 from tests.meshnode.jobs.replay.test_named_servers import HELLO
 from tests.meshnode.jobs.replay.vendors import post
-from tests.meshnode.models.stub import USAGE, chat_handler, chunk, completion, events
+from tests.meshnode.models.stub import chat_handler, chunk, completion, events
 from tests.support.waiting import until
 
 CUT = [{"index": 0, "finish_reason": "length", "message": {"content": "half"}, "delta": {}}]
@@ -43,20 +43,6 @@ def test_the_limit_stays_above_the_budget_for_thinking():
     assert least_output(Call("m", "messages", b'{"thinking": {"type": "enabled", "budget_tokens": 2000}}')) > 2000
 
 
-@pytest.mark.parametrize(
-    ("body", "is_cut"),
-    [
-        ({"stop_reason": "max_tokens"}, True),
-        ({"incomplete_details": {"reason": "max_output_tokens"}}, True),
-        ({"candidates": [{"finishReason": "MAX_TOKENS"}]}, True),
-        ({"done_reason": "length"}, True),
-        ({"stop_reason": "end_turn", "text": '"finish_reason": "length"'}, False),
-    ],
-)
-def test_a_cut_response_is_recognized(body, is_cut):
-    assert is_cut_short(Answer(200, json.dumps(body).encode()), 100) == is_cut
-
-
 @pytest.mark.slow
 async def test_concurrent_requests_get_lower_limits_and_replay_by_their_own(job):
     await commit_limit(job.node.mesh.state, budget_limit(RUN, 1))
@@ -72,7 +58,8 @@ async def test_concurrent_requests_get_lower_limits_and_replay_by_their_own(job)
 @pytest.mark.parametrize("stream", [False, True])
 async def test_a_cut_response_pauses_the_job_and_is_never_delivered(job, stream):
     await commit_limit(job.node.mesh.state, budget_limit(RUN, 1))
-    cut = events(chunk("half"), chunk(choices=CUT, usage=USAGE), "[DONE]") if stream else completion("", choices=CUT)
+    end = {"choices": CUT, "usage": {"prompt_tokens": 10, "completion_tokens": 600}}
+    cut = events(chunk("half"), chunk(**end), "[DONE]") if stream else completion("", **end)
     job.server.answer_by(cut, chat_handler("whole"))
     async with job.attempt() as gateway:
         request = asyncio.create_task(chat(gateway, max_tokens=64_000, temperature=0, stream=stream))

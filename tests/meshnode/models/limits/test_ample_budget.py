@@ -8,6 +8,7 @@ import re
 import pytest
 
 from consensus.machines.ledger import NANO, Rules
+from meshnode.errors import BudgetUsedUp
 from meshnode.models.limits.output_sizing import MAX_SENDS
 from meshnode.models.request_types import Call, Origin
 from tests.meshnode.models.stub import Stub, chunk, completion, events, whole
@@ -26,7 +27,9 @@ class Vendor:
     """Answers with as many tokens as a prompt names, up to the request's limit. It responds only while `is_open`."""
 
     def __init__(self):
-        self.usd, self.cut, self.largest_limit = 0.0, 0, LONGEST
+        self.usd = 0.0
+        self.cut = 0
+        self.refuses = lambda limit: False
         self.is_open = asyncio.Event()
         self.is_open.set()
         self.stub = Stub(self._respond, keeps_alive=False)
@@ -41,8 +44,9 @@ class Vendor:
 
     async def _respond(self, request, write):
         body = request.json
-        if (limit := limit_of(body)) is not None and limit > self.largest_limit:
-            return await whole(400, {"error": {"message": "max_tokens is too large"}})(request, write)
+        limit = limit_of(body)
+        if self.refuses(limit):
+            return await whole(400, {"error": {"message": "this is not acceptable"}})(request, write)
         needed = int(body["messages"][0]["content"].split()[0])
         tokens = min(needed, limit or needed)
         self.usd += PROMPT_TOKENS * INPUT_USD + tokens * OUTPUT_USD
@@ -81,7 +85,10 @@ async def ask(node, needed, *, run="r", **fields):
     body = {"model": "gpt", "messages": [{"role": "user", "content": f"{needed} {random.random()}"}]}
     body |= {name: value for name, value in ({"max_tokens": LONGEST} | fields).items() if value is not None}
     call = Call("gpt", "chat", json.dumps(body).encode(), stream=bool(fields.get("stream")), origin=Origin(run=run))
-    text = (await (await node.models.ask(call)).read()).decode()
+    try:
+        text = (await (await node.models.ask(call)).read()).decode()
+    except BudgetUsedUp as error:  # ends a stream
+        return str(error)
     return int(found[1]) if (found := re.search(r"has (\d+) tokens", text)) else text
 
 
@@ -92,17 +99,17 @@ async def ask(node, needed, *, run="r", **fields):
         (1, 32, {"stream": True}),
         (1, 32, {"run": ""}),
         (1, 32, {"run": "", "stream": True}),
-        (1, 32, {"max_tokens": None}),
         (1, 32, {"max_tokens": 16_000}),
         (1, 32, {"service_tier": "flex"}),
         (1, 100, {}),
         (3, 32, {}),
+        (5, 20, {}),
     ],
 )
 async def test_all_requests_run_together_and_nothing_is_paid_twice(vendor, hosts, threads, fields):
     lengths = [4000, 200, 200] * 3 + [200] * (threads - 9)
     async with mesh(*[vendor.models] * hosts) as nodes:
-        await set_budget(nodes, 20 * cost(lengths))
+        await set_budget(nodes, (20 if threads <= 32 else 40) * cost(lengths))
         vendor.is_open.clear()
         answers = asyncio.gather(*(ask(nodes[at % hosts], one, **fields) for at, one in enumerate(lengths)))
         await until(lambda: vendor.stub.in_flight == threads, "all requests to be in flight")
@@ -231,12 +238,17 @@ async def test_a_delay_of_requests_of_unknown_cost_is_reported_too(vendor):
         await answers
 
 
-async def test_a_request_goes_without_a_limit_if_the_server_rejects_the_added_one(vendor):
-    vendor.largest_limit = 100
+async def test_requests_without_a_limit_start_with_as_many_as_are_covered_and_get_none(vendor):
     async with mesh(vendor.models) as nodes:
-        await set_budget(nodes, 2)
-        assert await asyncio.gather(*(ask(nodes[0], 200, max_tokens=None) for _ in range(8))) == [200] * 8
-    assert vendor.usd == pytest.approx(cost([200] * 8))
+        await set_budget(nodes, 6)  # covers three of the longest possible outputs
+        for concurrent in (3, 3 + 16):
+            vendor.is_open.clear()
+            answers = asyncio.gather(*(ask(nodes[0], 200, max_tokens=None) for _ in range(concurrent + 13)))
+            await until(lambda n=concurrent: vendor.stub.in_flight == n)
+            await until(lambda: sum(nodes[0].models.limits.waiting().values()) == 13)
+            vendor.is_open.set()
+            assert set(await answers) == {200}
+    assert set(vendor.limits) == {None}
 
 
 @pytest.mark.parametrize(
@@ -259,3 +271,48 @@ async def test_a_premium_tier_and_a_client_outside_runs_do_not_get_the_last_of_a
         await set_budget(nodes, 0.5)
         assert "this call might cost" in await ask(nodes[0], 200, **fields)
         assert await ask(nodes[0], 200) == 200
+
+
+@pytest.mark.parametrize("stream", [False, True])
+async def test_a_lowered_request_that_is_refused_is_sent_again_unchanged(vendor, stream):
+    vendor.refuses = lambda limit: limit != LONGEST
+    async with mesh(vendor.models) as nodes:
+        await set_budget(nodes, 3)
+        assert await asyncio.gather(*(ask(nodes[0], 200, stream=stream) for _ in range(6))) == [200] * 6
+    assert min(vendor.limits) < LONGEST
+
+
+async def test_the_refusal_of_an_added_limit_means_that_the_budget_is_used_up(vendor):
+    vendor.refuses = lambda limit: limit is not None
+    async with mesh(vendor.models) as nodes:
+        await set_budget(nodes, 0.03)
+        assert "is used up" in await ask(nodes[0], 200, max_tokens=None)
+    assert len(vendor.limits) == 1
+
+
+@pytest.mark.parametrize("budget_usd", [0.5, 3])
+async def test_a_bad_request_gets_its_own_error_although_it_was_lowered(vendor, budget_usd):
+    vendor.refuses = lambda limit: True
+    async with mesh(vendor.models) as nodes:
+        await set_budget(nodes, budget_usd)
+        errors = await asyncio.gather(*(ask(nodes[0], 200) for _ in range(6)))
+    assert all("not acceptable" in one for one in errors)
+    assert min(vendor.limits) < LONGEST
+
+
+async def test_a_request_after_a_burst_is_unchanged_again(vendor):
+    async with mesh(vendor.models) as nodes:
+        await set_budget(nodes, 1.5)
+        await asyncio.gather(*(ask(nodes[0], 200) for _ in range(8)))
+        await ask(nodes[0], 200)
+    assert min(vendor.limits) < vendor.limits[-1] == LONGEST
+
+
+async def test_the_leases_of_other_nodes_lower_nothing_that_fits(vendor):
+    async def thread(node):
+        return [await ask(node, 20) for _ in range(10)]
+
+    async with mesh(*[vendor.models] * 5) as nodes:
+        await set_budget(nodes, 40)
+        await asyncio.gather(*(thread(node) for node in nodes for _ in range(4)))
+    assert vendor.limits == [LONGEST] * 200
