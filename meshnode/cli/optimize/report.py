@@ -32,7 +32,7 @@ def report(result: dict[str, Any], out: Path | None, *, as_json: bool) -> None:
     )
     if result.get("complete") is False:
         budget_usd = result.get("advised_budget_usd")
-        hint = f"; {resume_hint(result['run'], budget_usd)}" if budget_usd and result.get("run") else ""
+        hint = f"; {resume_hint(result.get('run'), budget_usd)}" if budget_usd else ""
         trials = counted(len(result["trials"]), "trial")
         best = "the best of them" if result["best"] else "the unchanged program"
         print_status(f"the budget was used up after {trials}, and {best} is kept{hint}")

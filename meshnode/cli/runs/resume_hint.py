@@ -25,41 +25,50 @@ def with_resume_hint(run: Callable[[], str | None]) -> Iterator[None]:
             print_status(f"stopped; {resume_hint(run_id)}")
         raise
     except (BudgetUsedUp, Unreachable) as error:
-        if (run_id := run()) is None:
+        run_id = run()
+        budget_usd = _next_budget(run_id, error) if isinstance(error, BudgetUsedUp) else None
+        if run_id is None and budget_usd is None:
             raise
-        hint = resume_hint(run_id, _next_budget(run_id, error) if isinstance(error, BudgetUsedUp) else None)
+        hint = resume_hint(run_id, budget_usd)
         raise type(error)(f"{error}{'' if str(error).endswith('?') else ';'} {hint}") from None
 
 
 def resume_command(arguments: Sequence[str], run: str, without: Collection[str] = ()) -> str:
     """Return the command line with `--resume` set to this run. without: further options to drop, with their values."""
-    words, skip, dropped = ["meshnode"], False, {"--resume", *without}
+    return shlex.join(["meshnode", *_without(arguments, {"--resume", *without}), "--resume", run])
+
+
+def _without(arguments: Sequence[str], dropped: Collection[str]) -> list[str]:
+    words = []
+    skip = False
     for argument in arguments:
         if not skip and argument.partition("=")[0] not in dropped:
             words.append(argument)
         skip = argument in dropped
-    return shlex.join([*words, "--resume", run])
+    return words
 
 
-def resume_hint(run: str, budget_usd: float | None = None) -> str:
-    """Say how to resume a run of the present command. budget_usd: replaces its budget."""
+def resume_hint(run: str | None, budget_usd: float | None = None) -> str:
+    """Say how to resume a run of the present command, or to repeat it without one. budget_usd: replaces its budget."""
     context = click.get_current_context()
     more = f" --budget-usd {budget_argument(budget_usd)}" if budget_usd else ""
-    if context.command.name == "eval" and any(len(context.params[name]) > 1 for name in ("models", "states")):
-        return f"to resume it, repeat the command with only its own --model and --state, and --resume {run}{more}"
     option = _budget_option()
     budget = option.opts if option and budget_usd else []
+    if run is None:
+        return f"start again with: meshnode {shlex.join(_without(sys.argv[1:], budget))}{more}"
+    if context.command.name == "eval" and any(len(context.params[name]) > 1 for name in ("models", "states")):
+        return f"to resume it, repeat the command with only its own --model and --state, and --resume {run}{more}"
     return f"resume with: {resume_command(sys.argv[1:], run, ['--repeat', *budget])}{more}"
 
 
-def _next_budget(run: str, error: BudgetUsedUp) -> float | None:
+def _next_budget(run: str | None, error: BudgetUsedUp) -> float | None:
     """Return the budget to resume with, or None if the run's own has not stopped it."""
-    if run_of(error) != run:
-        return None
+    if error.advised_budget_usd or run_of(error) != run:
+        return error.advised_budget_usd
     option = _budget_option()
     given_usd = option and click.get_current_context().params.get(str(option.name))
     # A node of an earlier release gives no advice.
-    return error.advised_budget_usd or (advised_budget(given_usd) if given_usd else None)
+    return advised_budget(given_usd) if given_usd else None
 
 
 def _budget_option() -> click.Parameter | None:

@@ -14,7 +14,7 @@ from meshnode.core.budget_advice import advised_budget, budget_argument
 from meshnode.core.fan_out import alive_peers, request_all
 from meshnode.errors import MeshError
 from meshnode.mesh import Caller, Mesh, Request
-from meshnode.models.limits.user_accounts import COPY_SUFFIX
+from meshnode.models.limits.user_accounts import COPY_SUFFIX, USER, accounts_of_user
 
 MAX_RUNS = 1024
 REQUEST_TIMEOUT_S = 2.0
@@ -98,6 +98,9 @@ class BudgetRefusals:
         return refused if refused is None or request.with_reservation else refused[:2]
 
     async def _room(self, account: str) -> BudgetRoom | None:
+        if account.startswith(USER) and account.endswith(COPY_SUFFIX):
+            # Otherwise only a request updates a user's copy of the default, and a paused run sends none.
+            await accounts_of_user(self._mesh.state, account.removesuffix(COPY_SUFFIX), is_paid=False)
         machine = self._mesh.state.machine
         if (known := machine.ledger.get(account)) is None or not (rules := known.rules).money:
             return None

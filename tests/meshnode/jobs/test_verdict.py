@@ -81,6 +81,7 @@ async def test_a_job_that_pays_again_at_each_restart_pauses_and_can_resume(lab, 
         ) as paused:
             await job.wait()
         assert (type(paused.value), job.status, len(server.asked)) == (MeshError, "paused", 8)
+        assert (await job.progress()).pause.cause == "interruptions"
         server.answer_by(chat_handler("a"))
         await job.resume()
         result = await job.wait()

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from meshnode.core.text.redaction import registered_secrets
 from meshnode.errors import BudgetUsedUp, InvalidInput, StorageError, UnknownMethod, Unreachable
 from meshnode.evaluation.spending import spent_on
+from meshnode.jobs.attempt import UserShell
 from meshnode.jobs.replay import attempt_gateway, journal
 from meshnode.models.limits.run_budget import budget_limit
 from meshnode.models.limits.set_limit import commit_limit
@@ -158,6 +159,23 @@ async def test_the_budget_interrupts_the_job_and_the_script_sees_no_error(job: J
         await stop(running)
     assert set(statuses) == {200}
     assert len(await job.rows()) == len(statuses)
+
+
+@pytest.mark.parametrize("is_stopped", [False, True])
+async def test_a_delayed_request_fails_only_if_its_client_gave_up(job: Job, is_stopped: bool) -> None:
+    job.options = {"shell": UserShell({"OPENAI_BASE_URL": job.server.base}, frozenset(), print)}
+    job.server.answer_by(gated(gate := asyncio.Event()))
+    await commit_limit(job.node.mesh.state, budget_limit(RUN, 0.1))
+    async with job.attempt() as gateway:
+        requests = [asyncio.create_task(chat(gateway, max_tokens=10)) for _ in range(8)]
+        await until(lambda: gateway.delay)
+        if is_stopped:
+            gateway.interrupt(BudgetUsedUp("the budget is used up"))
+        await stop(*requests)
+        await until(lambda: not any(flight.clients for flight in gateway._flights))
+        gateway.give_up()
+        gate.set()
+    assert bool(gateway.counts.failed) != is_stopped
 
 
 async def test_a_budget_without_a_price_interrupts_the_job(job: Job) -> None:
