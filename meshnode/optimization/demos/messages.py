@@ -92,12 +92,16 @@ class CancelSelection(Request[bool], array_like=True, frozen=True):
 
 
 class SelectionUpdate(msgspec.Struct, frozen=True):
-    """One item of a selection stream: progress, a warning, or the final result."""
+    """One item of a selection stream: progress, a warning, or the final result.
+
+    advised_budget_usd: with `run`, the fields of the `BudgetUsedUp` that follows, which an error on the wire lacks.
+    """
 
     progress: RoundProgress | None = None
     chosen: Selection | None = None
     run: str | None = None
     warning: str = ""
+    advised_budget_usd: float | None = None
 
 
 class SelectDemos(Request[SelectionUpdate], array_like=True, frozen=True):

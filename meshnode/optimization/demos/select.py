@@ -15,7 +15,7 @@ import structlog
 from consensus.selection.choice import Weights
 from meshnode.core.run_warnings import collect_warnings, listen_for_warnings
 from meshnode.core.serialization import unpack
-from meshnode.errors import InvalidInput, MeshError
+from meshnode.errors import BudgetUsedUp, InvalidInput, MeshError
 from meshnode.evaluation.dataset import Examples, read_all
 from meshnode.evaluation.run_writer import open_run
 from meshnode.mesh import Caller, Mesh, State
@@ -211,6 +211,10 @@ class Demos:
             while (step := await steps.get()).progress is not None or step.warning:
                 yield step
             yield SelectionUpdate(chosen=await choosing)
+        except BudgetUsedUp as error:
+            if error.advised_budget_usd:
+                yield SelectionUpdate(run=error.run_id, advised_budget_usd=error.advised_budget_usd)
+            raise
         finally:
             choosing.cancel()
             await asyncio.gather(choosing, return_exceptions=True)

@@ -21,7 +21,7 @@ from starlette.routing import Route
 from meshnode.core.fan_out import alive_peers, request_all
 from meshnode.core.run_warnings import HEADER, WARNINGS
 from meshnode.core.serialization import pack
-from meshnode.errors import InvalidInput, MeshError
+from meshnode.errors import BudgetUsedUp, InvalidInput, MeshError
 from meshnode.gateway.http.request_body import parse_body
 from meshnode.optimization.demos import SelectDemos, SelectionUpdate
 from meshnode.optimization.demos.messages import CancelSelection, GetRecentRounds
@@ -107,6 +107,7 @@ def _steps(node: ServedNode, body: msgspec.Struct, warnings: list[str] | None) -
 
 
 async def _lines(steps: AsyncIterator[SelectionUpdate]) -> AsyncIterator[bytes]:
+    step = SelectionUpdate()
     try:
         async for step in steps:
             if step.warning:
@@ -116,6 +117,9 @@ async def _lines(steps: AsyncIterator[SelectionUpdate]) -> AsyncIterator[bytes]:
             if step.chosen is not None:
                 yield to_json({"result": msgspec.to_builtins(step.chosen)}) + b"\n"
     except MeshError as error:
+        if isinstance(error, BudgetUsedUp) and step.advised_budget_usd:
+            error.run_id = step.run or ""
+            error.advised_budget_usd = step.advised_budget_usd
         yield to_json(run_error_body(error)) + b"\n"
 
 

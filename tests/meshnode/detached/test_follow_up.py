@@ -174,7 +174,7 @@ async def test_a_run_resumes_when_a_shared_budget_has_room(lab: Lab, monkeypatch
         status = await paused_at(10)
         assert (status.spent_usd, status.unconfirmed_usd) == (pytest.approx(0.1), 0)
         assert "resumes by itself" in status.reason
-        with pytest.raises(BudgetUsedUp, match=f"runs resume {run.id}`"):
+        with pytest.raises(BudgetUsedUp, match=r"`meshnode models limit small --budget 0\.3\d/day`"):
             await run.wait()
 
         today = budget_calendar.number_of
