@@ -80,7 +80,7 @@ def test_simulation_detects_mutants(mutant: str, monkeypatch: pytest.MonkeyPatch
 
 
 def _keep_what_is_spent(self: Shares, share: AccountLeases, lease: BudgetLease) -> None:
-    lease.checkpointed = lease.spent + lease.reserved
+    lease.checkpointed = lease.spent + lease.if_lost
     self._checkpoints.keep(share.account, lease.period, lease.spent)
 
 

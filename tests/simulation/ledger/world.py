@@ -89,6 +89,7 @@ class Node:
     def call(self) -> None:
         rng = self.world.rng
         charge = Charge(["model gpt", "run 7"], tokens=rng.choice((10, 50, 400)), money=rng.choice((10, 100)))
+        charge.if_lost = min(charge.money, charge.tokens)  # below the reservation for a third of them
         self.submit(charge)
 
     def submit(self, charge: Charge) -> None:
@@ -273,7 +274,7 @@ class World:
         node.is_dead = True
         for charge in [charge for charge, where in self.running.items() if where is node]:
             del self.running[charge]
-            self.pay(charge, charge.money)
+            self.pay(charge, charge.if_lost)  # the most for which a budget still holds
 
     def pay(self, charge: Charge, cost: int) -> None:
         self.spent += cost

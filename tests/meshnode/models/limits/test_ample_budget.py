@@ -313,6 +313,6 @@ async def test_the_leases_of_other_nodes_lower_nothing_that_fits(vendor):
         return [await ask(node, 20) for _ in range(10)]
 
     async with mesh(*[vendor.models] * 5) as nodes:
-        await set_budget(nodes, 40)
+        await set_budget(nodes, 90)
         await asyncio.gather(*(thread(node) for node in nodes for _ in range(4)))
     assert vendor.limits == [LONGEST] * 200

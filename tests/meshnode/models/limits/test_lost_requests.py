@@ -1,0 +1,52 @@
+"""A request whose response is lost in a crash is charged an estimate, once there are responses to estimate from."""
+
+import json
+from contextlib import suppress
+
+import pytest
+
+from consensus.machines.ledger import NANO
+from meshnode.models.limits.middleware import SenderDied
+from meshnode.models.limits.spend_checkpoint import SpendCheckpoint
+from meshnode.models.node_services import DirectRequest, Settlement
+from meshnode.models.request_types import Call, Origin, Usage
+from tests.meshnode.models.limits.test_ample_budget import LONGEST, OUTPUT_USD, set_budget
+from tests.meshnode.models.test_mesh import mesh
+from tests.support.waiting import until
+
+BODY = json.dumps({"max_tokens": LONGEST}).encode()
+REQUEST = DirectRequest(Call("claude-sonnet-4-5", "chat", BODY, origin=Origin(run="r")))
+
+
+@pytest.fixture
+async def node():
+    async with mesh({}) as (one,):
+        await set_budget([one], 50, "run r")
+        yield one
+
+
+async def send(node, settlement):
+    with suppress(SenderDied):
+        await (await node.models.direct.admit(REQUEST)).settle(settlement)
+
+
+@pytest.mark.parametrize(("seen", "charged"), [([], LONGEST), ([100, 300], 2400), ([20_000], LONGEST)])
+async def test_a_node_checkpoints_eight_times_the_longest_response(node, monkeypatch, seen, charged):
+    checkpoints = []
+    monkeypatch.setattr(SpendCheckpoint, "keep", lambda *fields: checkpoints.append(fields[3] / NANO) or True)
+    for tokens in seen:
+        await send(node, Settlement(Usage(10, tokens)))
+    for _ in range(16):
+        await node.models.direct.admit(REQUEST)
+    least = (sum(seen) + 16 * charged) * OUTPUT_USD
+    await until(lambda: least <= checkpoints[-1] < 1.2 * least)
+
+
+@pytest.mark.parametrize(
+    ("settlement", "charged"), [(Settlement(ending="lost"), 2400), (Settlement(Usage(estimated=True)), LONGEST)]
+)
+async def test_a_dead_worker_is_charged_the_estimate_and_a_timeout_its_reservation(node, settlement, charged):
+    await send(node, Settlement(Usage(10, 300)))
+    await send(node, settlement)
+    (total,) = node.models.spending.sums("run", 0)
+    assert total.cut_off / NANO == pytest.approx(charged * OUTPUT_USD, rel=0.01)
