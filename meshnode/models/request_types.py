@@ -126,10 +126,11 @@ class Call(msgspec.Struct, array_like=True, frozen=True, dict=True):
     @property
     def tier(self) -> str:
         """The service tier that it requests, in any vendor's format; empty for the standard one."""
-        with suppress(InvalidInput, *UNDECODABLE):
-            if (name := self.fields.get("service_tier") or self.fields.get("serviceTier")) is not None:
-                return tier_named(msgspec.json.decode(name))
-        return ""
+        try:
+            name = self.fields.get("service_tier") or self.fields.get("serviceTier")
+            return "" if name is None else tier_named(msgspec.json.decode(name))
+        except (InvalidInput, *UNDECODABLE):
+            return ""
 
     @property
     def may_lower_output(self) -> bool:

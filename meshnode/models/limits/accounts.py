@@ -6,6 +6,7 @@ import hashlib
 import re
 import socket
 from collections.abc import Mapping
+from functools import lru_cache
 from typing import Any, get_args
 from urllib.parse import urlsplit
 
@@ -33,15 +34,14 @@ _BUDGET = re.compile(r"\$?(\d+(?:\.\d+)?)(?: ?(?:usd|\$))?(?:(?:/| a | per )(\w+
 def accounts_of(call: Call) -> tuple[str, ...]:
     """Return all accounts that a request is charged to."""
     origin = call.origin
-    named = (
-        ("user", origin.user),
-        ("program", origin.program),
-        ("run", origin.run),
-        ("node", origin.node),
-        ("run", origin.inner_run),
-        ("run", origin.run and sweep_of(origin.run)),
-    )
-    return (f"model {call.model}", *[f"{scope} {name}" for scope, name in named if name])
+    return _accounts(call.model, origin.user, origin.program, origin.run, origin.node, origin.inner_run)
+
+
+@lru_cache(1024)
+def _accounts(model: str, user: str, program: str, run: str, node: str, inner_run: str) -> tuple[str, ...]:
+    runs = ("run", inner_run), ("run", run and sweep_of(run))
+    named = ("user", user), ("program", program), ("run", run), ("node", node), *runs
+    return (f"model {model}", *[f"{scope} {name}" for scope, name in named if name])
 
 
 def server_account(name: str, settings: ModelSettings) -> str:

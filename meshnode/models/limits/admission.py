@@ -134,7 +134,7 @@ class AdmissionControl:
             admission.estimate = reservations.estimate(profile)
             excess = reservations.excess(now_s, admission.risk)
             charge.money = admission.estimate + excess
-            charge.if_lost = reservations.if_lost(profile) + excess
+            charge.if_lost = reservations.if_lost(profile, admission.estimate) + excess
             if profile is admission.asked:
                 charge.unlowered = charge.money
 

@@ -67,10 +67,11 @@ class Charge:
 class QuotaLease:
     """Time-limited quota of requests or tokens."""
 
-    __slots__ = ("_parts", "given", "owed", "owed_s", "used")
+    __slots__ = ("_parts", "_total", "given", "owed", "owed_s", "used")
 
     def __init__(self) -> None:
         self._parts: list[tuple[float, int]] = []  # (expiry time, amount)
+        self._total = 0  # of the parts
         self.given = self.used = 0
         self.owed = 0  # tokens used beyond those reserved
         self.owed_s = 0.0  # when `owed` last grew
@@ -79,10 +80,10 @@ class QuotaLease:
         """Return the unexpired quota minus the debt."""
         parts = self._parts
         while parts and parts[0][0] <= now_s:
-            del parts[0]
+            self._total -= parts.pop(0)[1]
         if self.owed and now_s >= self.owed_s + DEBT_S:
             self.owed = 0
-        return sum([part[1] for part in parts]) - self.owed
+        return self._total - self.owed
 
     def lasting(self, now_s: float) -> int:
         """Like `left`, but exclude quota that may expire before the next grant arrives."""
@@ -94,6 +95,10 @@ class QuotaLease:
         self.use(amount, is_typical=False)
         self.owed_s = now_s
 
+    def is_low(self, now_s: float) -> bool:
+        """Return whether it is nearly used up or about to expire, as of the last call of `left`."""
+        return (self._total - self.owed) * 4 < self.given or (self.used > 1 and self.ends_s() - now_s < EARLY_S)
+
     def ends_s(self) -> float:
         """Return the expiry time of the latest grant."""
         return self._parts[-1][0] if self._parts else 0.0
@@ -103,12 +108,14 @@ class QuotaLease:
         self.used += amount * is_typical
         amount += self.owed
         self.owed = 0
+        self._total -= amount
         parts = self._parts
         while parts and amount >= parts[0][1]:
             amount -= parts.pop(0)[1]
         if parts:
             parts[0] = parts[0][0], parts[0][1] - amount
         else:
+            self._total = 0
             self.owed = amount
 
     def add(self, until_s: float, amount: int) -> None:
@@ -117,6 +124,7 @@ class QuotaLease:
         repaid = min(amount, self.owed)
         self.owed -= repaid
         self._parts.append((until_s, amount - repaid))
+        self._total += amount - repaid
 
 
 class BudgetLease:
@@ -194,12 +202,10 @@ class AccountLeases:
 
     def is_low(self, now_s: float, rules: Rules) -> bool:
         """Return whether a lease is low enough to renew ahead of demand."""
-        for kind in WINDOWED:
-            part = self.slices[kind]
-            if getattr(rules, kind) and (
-                part.left(now_s) * 4 < part.given or (part.ends_s() - now_s < EARLY_S and part.used > 1)
-            ):
-                return True
+        if rules.requests and self.slices["requests"].is_low(now_s):
+            return True
+        if rules.tokens and self.slices["tokens"].is_low(now_s):
+            return True
         if rules.parallel and (self.fresh_s - now_s < EARLY_S or self.running == self.slots > 1):
             return True
         budget = self.budget

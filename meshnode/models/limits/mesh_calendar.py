@@ -37,6 +37,8 @@ class MeshCalendar:
 
     def period(self, account: str, per: Per) -> int:
         """Return the account's current ledger period."""
+        if per == "ever":
+            return self._mesh.state.machine.ledger.period(account, 0)
         if not self._calendar.are_known:
             self._calendar.set(clock(), [time.time()])
         return period_of(self._mesh.state.machine.ledger, account, self._calendar.number(clock(), per))

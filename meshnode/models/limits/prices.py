@@ -65,9 +65,10 @@ class Price:
         rates = self.rates(details.tier, usage.prompt)
         cached = min(usage.cached, usage.prompt)
         cost = (usage.prompt - cached) * rates[_INPUT] + cached * rates[_READ] + usage.completion * rates[_OUTPUT]
-        if details is not _NO_DETAILS:
+        if details != _NO_DETAILS:
             cost += _token_surcharges(rates, details, usage.prompt - cached)
             cost *= _US_ONLY_FACTOR if details.us_only else 1.0
+        if details.web_searches or details.file_searches:
             cost += 1000 * self._search_fees(rates, details)
         cost += 1000 * rates.get("requests_kcount", 0.0)
         total = math.ceil(cost * _PER_TOKEN - 1e-4)  # do not round up floating-point noise
@@ -127,8 +128,9 @@ def _token_surcharges(rates: Rates, details: UsageDetails, uncached: int) -> flo
     """Return the cost of cache writes and media beyond that of plain text, in microdollars."""
     written = min(details.written, uncached)
     cost = written * (rates[_WRITE] - rates[_INPUT])
-    cost += min(details.written_1h, written) * (rates[_WRITE_1H] - rates[_WRITE])
-    cost += min(details.written_12h, written) * (rates[_WRITE_12H] - rates[_WRITE])
+    if details.written_1h or details.written_12h:
+        cost += min(details.written_1h, written) * (rates[_WRITE_1H] - rates[_WRITE])
+        cost += min(details.written_12h, written) * (rates[_WRITE_12H] - rates[_WRITE])
     for name, tokens in details.media.items():
         side, _, modality = name.partition("_")
         unit, plain = (f"cache_{modality}_read_mtok", _READ) if side == "cached" else (f"{name}_mtok", f"{side}_mtok")

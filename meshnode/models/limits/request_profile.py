@@ -121,10 +121,8 @@ def profile_of(call: Call) -> RequestProfile:
     profile = RequestProfile(len(body))
     has_types = b'"type"' in body  # media and cache_control have one; this spares plain text two slower scans
     try:
-        fields, parts = (
-            _decode(call.options),
-            [call.fields.get(name, _NULL) for name in ("system", "messages", "input")],
-        )
+        fields = _decode(call.options)
+        raw_fields = call.fields
         is_untyped = call.form not in ("chat", "responses", "messages")
         if (has_types and _HAS_PARTS.search(body)) or (is_untyped and _HAS_MEDIA_FIELDS.search(body)):
             names = call.fields.keys() - _NOT_INPUT if is_untyped else call.fields.keys() & {"messages", "input"}
@@ -137,8 +135,9 @@ def profile_of(call: Call) -> RequestProfile:
         return RequestProfile(len(body), has_hidden_input=True)
     most = _max_output(call.form, fields)
     profile.max_output = 0 if call.form in INPUT_ONLY else min(most, 1 << 24) if most > 0 else None
-    candidates = (fields.gemini and fields.gemini.candidate_count) or 1
-    profile.choices = min(max(1, fields.n or 1, fields.best_of or 1, candidates), 1 << 10)
+    if fields.n or fields.best_of or fields.gemini:
+        candidates = (fields.gemini and fields.gemini.candidate_count) or 1
+        profile.choices = min(max(1, fields.n or 1, fields.best_of or 1, candidates), 1 << 10)
     if isinstance(fields.prompt, list) and fields.prompt and not isinstance(fields.prompt[0], int):
         profile.choices *= len(fields.prompt)  # a batch of text completions
     profile.tier = "fast" if fields.speed == "fast" else call.tier
@@ -157,10 +156,10 @@ def profile_of(call: Call) -> RequestProfile:
         or (fields.tools and any(tool.type and not tool.type.startswith(_CLIENT_TOOLS) for tool in fields.tools))
     )
     if has_types and b'"cache_control"' in body:
-        starts = (memoryview(part)[:_PREFIX_BYTES] for part in parts)
+        starts = (memoryview(raw_fields.get(name, _NULL))[:_PREFIX_BYTES] for name in ("system", "messages", "input"))
         profile.cache_prefix = hash(b"".join(starts)[:_PREFIX_BYTES])
         profile.caches_for_an_hour = b'"1h"' in body
-    profile.caches_for_12_hours = ("prompt_cache_options" in call.fields or has_types) and b'"12h"' in body
+    profile.caches_for_12_hours = ("prompt_cache_options" in raw_fields or has_types) and b'"12h"' in body
     return profile
 
 

@@ -51,9 +51,12 @@ class Reservations:
         """Return the highest cost that the request itself indicates."""
         return self._cost(profile, self._prompt(profile), self._estimator.longest_output(profile))
 
-    def if_lost(self, profile: RequestProfile) -> int:
-        """Return the part of the estimate to charge if a crash loses the response."""
-        return self._cost(profile, self._prompt(profile), self._estimator.lost_output(profile))
+    def if_lost(self, profile: RequestProfile, estimate: int) -> int:
+        """Return the part of a request's estimate to charge if a crash loses its response."""
+        output = self._estimator.generous_output
+        if output is None or (profile.max_output is not None and profile.max_output <= output):
+            return estimate
+        return min(estimate, self._cost(profile, self._prompt(profile), output * profile.choices))
 
     def affordable_output(self, profile: RequestProfile, money: int) -> int:
         """Return the highest output limit, up to the request's own, whose estimate is within an amount; -1 if none."""
@@ -103,6 +106,8 @@ class Reservations:
 
     def _prompt(self, profile: RequestProfile) -> int:
         text = profile.text_bytes + profile.has_tools * _TOOL_PROMPT_TOKENS  # a token is at least a byte
+        if not (profile.media_tokens or profile.previous_response):
+            return text
         return text + 2 * self._estimator.media(profile) + (self._estimator.history(profile) or 0)
 
     def _cost(self, profile: RequestProfile, prompt: int, output: int) -> int:

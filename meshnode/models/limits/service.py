@@ -44,12 +44,12 @@ from meshnode.models.limits.budget_delays import BudgetDelays
 from meshnode.models.limits.budget_refusals import BudgetRefusals, advised_limit, limit_command
 from meshnode.models.limits.caller_queues import CallerQueues
 from meshnode.models.limits.configured_limits import ConfiguredLimits
-from meshnode.models.limits.leases import Charge
+from meshnode.models.limits.leases import BudgetLease, Charge
 from meshnode.models.limits.mesh_calendar import MeshCalendar
 from meshnode.models.limits.output_sizing import Room
 from meshnode.models.limits.run_budget import account_of_run, inactive_run, jobs_stopped_by, with_jobs_above
 from meshnode.models.limits.set_limit import commit_limit
-from meshnode.models.limits.shares import BudgetUse, Shares
+from meshnode.models.limits.shares import Shares
 from meshnode.models.limits.spend_checkpoint import SpendCheckpoint
 from meshnode.models.limits.user_accounts import COPY_SUFFIX, DEFAULT, USER, accounts_of_user
 from meshnode.models.request_types import Origin
@@ -144,7 +144,8 @@ class LimitService:
             if other is not lease and other.heard_ms >= log_ms - SILENT_MS:
                 left += other.held - other.spent
                 nodes += other.held > other.spent or (not other.held and other.heard_ms >= log_ms - INTEREST_MS)
-        return Room(account, left, free, own.reserved, own.running, nodes)
+        running = 0 if self._shares is None else self._shares.running(account)
+        return Room(account, left, free, own.reserved, running, nodes)
 
     def rooms(self, accounts: Sequence[str]) -> list[Room]:
         """Return the `room` of each of these accounts that has a budget."""
@@ -163,11 +164,11 @@ class LimitService:
         period, lease, own = self._budget(account, rules)
         return rules.money - (period.held() - lease.held) - max(own.spent, lease.spent) - own.reserved
 
-    def _budget(self, account: str, rules: Rules) -> tuple[Period, BudgetGrant, BudgetUse]:
+    def _budget(self, account: str, rules: Rules) -> tuple[Period, BudgetGrant, BudgetLease]:
         """Return a budget's current period, this node's lease in it, and its use of that lease."""
         number, known = self.calendar.period(account, rules.per), self.ledger.get(account)
         period = (known and known.periods.get(number)) or Period()
-        own = BudgetUse() if self._shares is None else self._shares.use_of(account, number)
+        own = (self._shares and self._shares.use_of(account, number)) or BudgetLease(number)
         return period, period.purses.get(self._node_id) or BudgetGrant(0), own
 
     def learned(self, account: str) -> Rules:
@@ -222,13 +223,14 @@ class LimitService:
             await self._open(accounts, is_paid)
         while pending := self.configured.uncommitted(accounts):
             await self.configured.commit(pending[0])
-        if (user := next((one for one in accounts if one.startswith(USER)), None)) is not None:
+        for user in [one for one in accounts if one.startswith(USER)]:  # at most one
             of_user = await accounts_of_user(self._mesh.state, user, is_paid=is_paid)
             accounts = [*(one for one in accounts if one != user), *of_user]
         ledger, accounts = self.ledger, with_jobs_above(self._mesh, accounts)
         found = [(account, rules) for account in accounts if (rules := ledger.rules(account)) is not None]
-        if not self.calendar.is_known and any(rules.money and rules.per != "ever" for _, rules in found):
-            await self.calendar.sync()
+        for _, rules in found:
+            if rules.money and rules.per != "ever" and not self.calendar.is_known:
+                await self.calendar.sync()
         return found
 
     async def catch_up(self, run: str = "") -> None:

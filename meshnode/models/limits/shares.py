@@ -31,7 +31,7 @@ from bisect import bisect_left
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from itertools import accumulate, takewhile
-from typing import NamedTuple, Protocol
+from typing import Protocol
 
 from consensus.machines.ledger import SILENT_MS, SLICE_MS, Given, Kind, Per, Rules, Take, Taken, Want
 from meshnode.models.limits.leases import WINDOWED, AccountLeases, BudgetLease, Charge
@@ -65,14 +65,6 @@ class CheckpointStore(Protocol):
     def drop(self, account: str) -> None:
         """Delete the records of an account whose limit was removed."""
         ...
-
-
-class BudgetUse(NamedTuple):
-    """What a node has spent from a budget, what its running requests have reserved, and their number."""
-
-    spent: int = 0
-    reserved: int = 0
-    running: int = 0
 
 
 class Shares:
@@ -145,12 +137,15 @@ class Shares:
                 return account
         return None
 
-    def use_of(self, account: str, period: int) -> BudgetUse:
+    def use_of(self, account: str, period: int) -> BudgetLease | None:
         """Return this node's use of a budget, which the ledger may not have seen yet."""
         share = self._shares.get(account)
-        if share is None or (budget := share.budgets.get(period)) is None:
-            return BudgetUse()
-        return BudgetUse(budget.spent, budget.reserved, share.running)
+        return None if share is None else share.budgets.get(period)
+
+    def running(self, account: str) -> int:
+        """Return the number of this node's requests in flight for an account."""
+        share = self._shares.get(account)
+        return 0 if share is None else share.running
 
     def used_up(self, now_s: float, charge: Charge) -> str | None:
         """Return an account whose budget cannot cover the charge, according to a recent grant."""
@@ -360,7 +355,11 @@ class Shares:
         if lacks is not None:
             charge.lacks = charge.parked or lacks
             return False
+        charge.entered = []
+        charge.budgets = []
         for share, rules in found:
+            charge.entered.append(share)
+            charge.budgets.append(share.budget if rules.money else None)
             if rules.requests:
                 share.slices["requests"].use(1)
             if rules.tokens:
@@ -374,8 +373,6 @@ class Shares:
                     self._checkpoint(share, budget)
             if share.is_low(now_s, rules):
                 self._schedule(max(now_s, self._last_take_s + AGAIN_S, share.not_before_s))
-        charge.entered = [share for share, _ in found]
-        charge.budgets = [share.budget if rules.money else None for share, rules in found]
         charge.lacks = None
         return True
 

@@ -14,7 +14,7 @@ MAX_OUTPUT_TOKENS = 128_000  # assumed longest output of any model
 DECAY = 0.98
 #: Lower maxima from the vendors' model pages, by the start of a listed name. The price list has none.
 _MAX_OUTPUTS = {"gpt-4o": 16_384, "gpt-4.1": 32_768, "gpt-4-turbo": 4096, "gemini-2": 65_536, "gemini-3": 65_536}
-_LEAST_LOST_TOKENS = 512
+_LEAST_GENEROUS_TOKENS = 512
 _MAX_BYTES_PER_TOKEN = 5  # English prose has a little over 4
 _SHORT_BYTES = 4096  # in shorter requests, the chat template distorts the tokens per byte
 _CACHE_S, _LONG_CACHE_S = 300.0, 3600.0
@@ -39,7 +39,7 @@ class TokenEstimator:
 
     def __init__(self, api: str, max_output: int = MAX_OUTPUT_TOKENS) -> None:
         self.max_output = max_output
-        self._has_learned = False
+        self.generous_output: int | None = None  # far above recent outputs, per choice; None before the first one
         self._counts_max_output = api not in _COUNTS_ACTUAL_OUTPUT
         self._counts_cache_reads = api != "anthropic"
         self._tokens_per_byte = [0.3, 0.3]  # of short and long requests
@@ -54,6 +54,8 @@ class TokenEstimator:
 
     def prompt(self, profile: RequestProfile) -> int:
         """Estimate the prompt tokens."""
+        if not (profile.media_tokens or profile.previous_response):
+            return self._text(profile)
         return self._text(profile) + self.media(profile) + (self.history(profile) or 0)
 
     def media(self, profile: RequestProfile) -> int:
@@ -68,15 +70,8 @@ class TokenEstimator:
         """
         most = profile.max_output
         if most is None:
-            most = min(self.max_output, max(DEFAULT_OUTPUT_TOKENS, self._generous_output()))
+            most = min(self.max_output, max(DEFAULT_OUTPUT_TOKENS, self.generous_output or 0))
         return most * profile.choices
-
-    def lost_output(self, profile: RequestProfile) -> int:
-        """Return the output tokens to charge if a crash loses the response."""
-        longest = self.longest_output(profile)
-        if not self._has_learned:
-            return longest
-        return min(longest, max(_LEAST_LOST_TOKENS, self._generous_output()) * profile.choices)
 
     def rate_tokens(self, now_s: float, profile: RequestProfile) -> tuple[int, int]:
         """Return the expected and the lowest plausible count against a token limit."""
@@ -96,8 +91,8 @@ class TokenEstimator:
 
     def learn(self, now_s: float, profile: RequestProfile, usage: Usage) -> None:
         """Update the estimates from actual usage."""
-        self._has_learned = True
         self._output_tokens = max(usage.completion / profile.choices, self._output_tokens * DECAY, 1.0)
+        self.generous_output = max(_LEAST_GENEROUS_TOKENS, 8 * math.ceil(self._output_tokens))
         if profile.cache_prefix is not None and not self._counts_cache_reads:
             cached = usage.cached + (usage.details.written if usage.details is not None else 0)
             expires_s = now_s + (_LONG_CACHE_S if profile.caches_for_an_hour else _CACHE_S)
@@ -116,9 +111,6 @@ class TokenEstimator:
         """Store a response's context length for requests that continue it."""
         if usage.details is not None and usage.details.response_id:
             _remember(self._responses, usage.details.response_id, usage.prompt + usage.completion)
-
-    def _generous_output(self) -> int:
-        return 8 * math.ceil(self._output_tokens)
 
     def _text(self, profile: RequestProfile) -> int:
         return math.ceil(profile.text_bytes * self._tokens_per_byte[profile.text_bytes > _SHORT_BYTES])
