@@ -153,6 +153,7 @@ class AccountLeases:
         "most",
         "most_of",
         "most_s",
+        "most_spare",
         "not_before_s",
         "running",
         "slices",
@@ -170,6 +171,7 @@ class AccountLeases:
         self.most_of: Rules | None = None  # the rules at the time of that grant
         self.most = 0  # the largest possible budget lease, as of the last partial grant
         self.most_s = -math.inf
+        self.most_spare = math.inf  # with more of its budget lease unused, it returns that part without delay
         self.gives_back = False  # the lease is too small for any local request; release it
         self.not_before_s = -math.inf  # quota is scarce: back off until then
         self.used_s = 0.0

@@ -176,6 +176,8 @@ class Shares:
                     budget.spent += money
                     if budget.spent + budget.if_lost > budget.checkpointed:
                         self._checkpoint(share, budget)
+                    if budget.held - budget.spent - budget.reserved > share.most_spare:
+                        self._schedule(max(now_s + SOON_S, self._last_take_s + AGAIN_S))
                 if tokens > charge.tokens:
                     share.slices["tokens"].owe(now_s, tokens - charge.tokens)
             charge.entered = None
@@ -456,6 +458,7 @@ class Shares:
             ahead = budget.expected + budget.reserved // 8
             wants = covered if is_idle or share.gives_back else queued + ahead
             share.gives_back = False
+            share.most_spare = ahead + rules.money // 8
             if wants < budget.held:
                 budget.held = wants  # treat it as released, whatever the outcome of the Take
             if budget.spent + budget.if_lost < budget.checkpointed:

@@ -135,6 +135,22 @@ def test_checkpoint_is_exact_soon_after_the_last_request() -> None:
     assert disk.held["run a", 0] == 200
 
 
+def test_large_reservations_leave_the_rest_of_a_budget_to_other_nodes() -> None:
+    ledger = Ledger()
+    ledger.apply(0, Limit("run a", Rules(money=5000)))
+    shares = Shares("a", 1, ledger.rules, lambda _, __: 0)
+    charge = Charge(["run a"], money=960)
+    shares.enter(1.0, charge)
+    for now_s in (1.0, 1.25):
+        shares.taken(now_s, ledger.apply(1000, shares.next_take(now_s)))
+    (period,) = ledger.get("run a").periods.values()
+    assert period.held() < 1100
+    shares.leave(2.0, charge, money=3)
+    assert shares.due_s < 2.1
+    ledger.apply(2100, shares.next_take(2.1))
+    assert period.held() < 30
+
+
 def test_clock_moving_back_a_day_keeps_that_days_spending() -> None:
     ledger, today = Ledger(), [7]
     ledger.apply(0, Limit("model gpt", Rules(money=1000, per="day")))
