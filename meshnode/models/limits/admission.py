@@ -140,7 +140,7 @@ class AdmissionControl:
 
     def _try_enter(self, call: Call, admission: AdmittedRequest) -> bool:
         """Admit a request if it needs neither sizing nor a wait, as most do."""
-        if self._limits.queues and (self._server, flow_of(call)) in self._limits.queues:
+        if self._limits.queues and self._limits.queues.holds_up((self._server, flow_of(call))):
             return False
         if not self._is_ample(admission) or self._take_slot(admission) is not None:
             return False

@@ -15,6 +15,7 @@ from meshnode.errors import Overloaded
 from meshnode.models.limits.leases import Charge
 
 MAX_BATCH = 64
+DRAINING_BATCH = 4  # reached after a few turns in a row without a wait
 
 
 class _Queue:
@@ -24,11 +25,12 @@ class _Queue:
     busy node is slower than requests arrive, so the queue would never drain. The batch grows while there is quota.
     """
 
-    __slots__ = ("batch", "waiters")
+    __slots__ = ("batch", "is_in_turn", "waiters")
 
     def __init__(self) -> None:
         self.waiters: OrderedDict[Charge, asyncio.Event] = OrderedDict()
         self.batch = 1
+        self.is_in_turn = False  # the first request has woken, and is not admitted yet
 
     @property
     def head(self) -> Charge:
@@ -42,6 +44,7 @@ class _Queue:
                 self.batch = 1
                 woken.clear()
             await woken.wait()
+        self.is_in_turn = True
 
     def remove(self, charge: Charge) -> None:
         had_turn = self.head is charge
@@ -49,6 +52,7 @@ class _Queue:
         if self.waiters:
             self.head.behind = len(self.waiters) - 1
         if had_turn:
+            self.is_in_turn = False
             self.batch = min(MAX_BATCH, self.batch + 1)
             for woken in islice(self.waiters.values(), self.batch):
                 woken.set()
@@ -63,8 +67,13 @@ class CallerQueues:
     def __len__(self) -> int:
         return len(self._queues)
 
-    def __contains__(self, caller: Hashable) -> bool:
-        return caller in self._queues
+    def holds_up(self, caller: Hashable) -> bool:
+        """Return whether a caller's new request must queue.
+
+        It passes a queue that is only draining. Otherwise steady traffic would keep that queue alive after one wait.
+        """
+        queue = self._queues.get(caller)
+        return queue is not None and (queue.is_in_turn or queue.batch < DRAINING_BATCH)
 
     @asynccontextmanager
     async def turn(self, caller: Hashable, charge: Charge, timeout_s: float) -> AsyncIterator[None]:

@@ -48,6 +48,28 @@ def test_turns_are_exclusive_and_in_order_despite_timeouts() -> None:
 
         await asyncio.gather(*map(request, range(300)))
         assert 100 < len(served) < 300
-        assert "caller" not in queues
+        assert not queues
 
     run(main())
+
+
+async def test_a_new_request_passes_a_queue_only_while_it_drains():
+    queues = CallerQueues()
+    quota = asyncio.Semaphore(0)
+    held_up = []
+
+    async def request():
+        async with queues.turn("a", Charge([]), 60):
+            await quota.acquire()
+        held_up.append(queues.holds_up("a"))
+
+    requests = [asyncio.create_task(request()) for _ in range(12)]
+    await asyncio.sleep(0)
+    for _ in range(10):
+        quota.release()
+    await asyncio.wait(requests[:10])
+    assert held_up == [True] * 2 + [False] * 8
+    assert queues.holds_up("a"), "the eleventh waits for quota"
+    quota.release()
+    quota.release()
+    await asyncio.wait(requests)
