@@ -8,10 +8,13 @@ from __future__ import annotations
 
 import asyncio
 import time
+from contextlib import suppress
+from typing import Any, ClassVar
 
 import structlog
 
 from consensus.machines.runs import ACTIVE, ControlRun, RunRecord
+from meshnode.core.fan_out import alive_peers, request_all
 from meshnode.detached.local_store import LocalStore
 from meshnode.detached.notifications import WEBHOOK_PART, deliver, message_of
 from meshnode.detached.ownership import RunOwnership
@@ -19,14 +22,31 @@ from meshnode.detached.status import poll_owner, status_of
 from meshnode.detached.stored_status import StoredStatus, load_status, part_in
 from meshnode.errors import MeshError
 from meshnode.evaluation.spending import spent_on
-from meshnode.mesh import Mesh
+from meshnode.mesh import Caller, Mesh, Request
 from meshnode.models.limits.budget_refusals import has_room
 
 log = structlog.get_logger("meshnode.detached")
 
 CHECK_S = 1.0
+RESUME_S = 3.0
 QUEUED_EVERY = 30  # jobs that wait for a slot are skipped in the other checks
 LONG_WAIT_S = 600.0
+
+
+class CheckRuns(Request[None], array_like=True, frozen=True):
+    """Request to follow up on runs now, instead of at the next periodic check."""
+
+    command: ClassVar[str] = "mesh.detached.check"
+    reply: ClassVar[Any] = None
+
+
+async def resume_covered_runs(mesh: Mesh) -> None:
+    """Resume the paused runs that a changed budget now covers, so that a following `runs wait` waits for them."""
+    owners = {one.owner for one in mesh.state.machine.runs if one.status == "paused" and one.reason}
+    if owners:
+        await request_all(mesh, owners.intersection(alive_peers(mesh)), CheckRuns(), timeout_s=RESUME_S)
+        with suppress(MeshError):
+            await mesh.state.barrier("linearizable", RESUME_S)
 
 
 class RunFollowUp:
@@ -41,6 +61,8 @@ class RunFollowUp:
         self._seen: object = None
         self._checks = 0
         self._deliveries: dict[str, tuple[str, asyncio.Task[None]]] = {}  # by run: the event and its task
+        self._checking = asyncio.Lock()
+        mesh.serve(CheckRuns, self._check_now)
 
     async def run(self) -> None:
         """Check the runs periodically, until cancelled."""
@@ -48,13 +70,19 @@ class RunFollowUp:
             while True:
                 await asyncio.sleep(CHECK_S)
                 if len(self._mesh.state.machine.runs) and await self._store.may_have_copies():
-                    await self._check_all()
+                    async with self._checking:
+                        await self._check_all()
         finally:
             tasks = [task for _, task in self._deliveries.values()]
             self._deliveries.clear()
             for task in tasks:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
+
+    async def _check_now(self, _request: CheckRuns, _caller: Caller) -> None:
+        await self._mesh.state.barrier("linearizable", RESUME_S)
+        async with self._checking:
+            await self._check_all()
 
     async def _check_all(self) -> None:
         state = self._mesh.state

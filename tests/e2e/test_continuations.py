@@ -11,7 +11,6 @@ import pytest
 from benchmarks.budgets.vendor import Vendor
 from tests.e2e.conftest import PATIENCE_S
 from tests.support.commands import COMMANDS
-from tests.support.waiting import wait_until
 
 TRIES = 4
 ASK = """
@@ -86,7 +85,6 @@ class User:
         (line,) = re.findall(r"`(meshnode .*?)`", paused.stderr.splitlines()[-1])
         assert line in (await self.run(f"meshnode runs status {run}")).stderr
         assert (await self.run(line)).returncode == 0
-        await asyncio.to_thread(wait_until, lambda: not self.cluster.json("runs", "status", run)["pause"], "a resume")
         done = await self.run(f"meshnode runs wait {run}")
         assert done.returncode == 0, done.stderr
         return line

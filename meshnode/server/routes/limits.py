@@ -21,6 +21,7 @@ from consensus.machines.composite import Machine
 from consensus.machines.ledger import NANO, NONE, Account, Limit
 from consensus.machines.runs import sweep_of
 from meshnode.core.audit import audit
+from meshnode.detached.follow_up import resume_covered_runs
 from meshnode.errors import InvalidInput
 from meshnode.gateway.http.request_body import parse_body
 from meshnode.models.limits.accounts import fields_of, limit_fields, read_rules, split_server
@@ -79,6 +80,7 @@ async def set_limit(request: Request) -> Response:
     if given.get("end"):
         remaining = limit_fields(await end(node.mesh, account))
         audit("limit.remove", target=account, **remaining)
+        await resume_covered_runs(node.mesh)
         return json_response(remaining)
     rules = read_rules(given)
     if rules == NONE:
@@ -91,6 +93,7 @@ async def set_limit(request: Request) -> Response:
     known = state.machine.ledger.get(account)
     limited = await commit_limit(state, Limit(account, rules if known is None else rules.over(known.ordered)))
     audit("limit.set", target=account, **limit_fields(limited.rules))
+    await resume_covered_runs(node.mesh)
     lost = "this budget and its spend are lost" if limited.rules.money else "this limit is lost"
     return json_response(limit_fields(limited.rules) | persistence_warning(node, lost))
 
