@@ -92,6 +92,8 @@ class TokenEstimator:
     def learn(self, now_s: float, profile: RequestProfile, usage: Usage) -> None:
         """Update the estimates from actual usage."""
         self._output_tokens = max(usage.completion / profile.choices, self._output_tokens * DECAY, 1.0)
+        if self._output_tokens > self.max_output:  # the name is an alias of another model
+            self.max_output = MAX_OUTPUT_TOKENS
         self.generous_output = max(_LEAST_GENEROUS_TOKENS, 8 * math.ceil(self._output_tokens))
         if profile.cache_prefix is not None and not self._counts_cache_reads:
             cached = usage.cached + (usage.details.written if usage.details is not None else 0)

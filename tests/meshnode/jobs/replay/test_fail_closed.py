@@ -75,7 +75,7 @@ async def test_background_responses_hold_the_budget_until_their_usage_is_known(j
         await whole(200, {"id": "r", "output": [], **state})(request, write)
 
     await commit_budget(job.node.mesh, RUN, 1, 0)
-    body = {"model": "gpt-4o", "input": "hi", "background": True}
+    body = {"model": "gpt-5", "input": "hi", "background": True}
     async with Stub(vendor) as server, job.attempt() as gateway:
         await post(gateway, f"{server.base}/responses", body)
         if is_finished:

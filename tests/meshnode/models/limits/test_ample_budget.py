@@ -316,3 +316,11 @@ async def test_the_leases_of_other_nodes_lower_nothing_that_fits(vendor):
         await set_budget(nodes, 90)
         await asyncio.gather(*(thread(node) for node in nodes for _ in range(4)))
     assert vendor.limits == [LONGEST] * 200
+
+
+@pytest.mark.parametrize(("tokens", "is_refused"), [(16_000, False), (20_000, True)])
+async def test_a_model_reserves_at_most_its_longest_output_unless_it_has_exceeded_that(vendor, tokens, is_refused):
+    async with mesh({"gpt": vendor.models["gpt"] | {"model": "gpt-4o"}}) as nodes:
+        await set_budget(nodes, 1)
+        assert await ask(nodes[0], tokens, run="", max_tokens=None) == tokens
+        assert ("is used up" in str(await ask(nodes[0], 200, run="", max_tokens=None))) == is_refused
