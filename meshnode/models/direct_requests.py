@@ -68,11 +68,8 @@ async def _await_caller(call: Call) -> Answer:
     if settlement.usage is not None:
         reason = "length" if settlement.ending == "at limit" else "stop"
         return Answer(200, encode({"finish_reason": reason}), usage=settlement.usage)
-    return Answer(
-        400,
-        encode({"error": {"message": settlement.error}}) if settlement.ending == "refused" else b"",
-        headers={VERDICT: Verdict.INVALID},
-    )
+    body = encode({"error": {"message": settlement.error}}) if settlement.ending == "refused" else b""
+    return Answer(400, body, headers={VERDICT: Verdict.INVALID})
 
 
 class DirectRequests:

@@ -110,12 +110,14 @@ class LoweredRequest:
 
         If the budget cannot cover that, it would stop a run for an ordinary bad request, so it needs some evidence.
         """
-        if not failure.body or verdict_of(failure).blame != "request":  # a direct request has one only if it is refused
+        is_rejected = verdict_of(failure).blame == "request"
+        # Local servers and proxies also reject with 500. A direct request has a body only if it was rejected.
+        if not failure.body or not (is_rejected or failure.status == 500):
             return False
         charge = self._admission.charge
         is_affordable = all(charge.unlowered <= room.left for room in self._limits.rooms(charge.accounts))
         is_added = self._admission.asked.max_output is None
-        return is_affordable or is_added or _NAMES_LIMIT.search(failure.body) is not None
+        return is_affordable or (is_added and is_rejected) or _NAMES_LIMIT.search(failure.body) is not None
 
     def _used_up(self) -> BudgetUsedUp:
         # A paused job resumes once the budget has this much room, which must be worth paying for the request again.

@@ -350,7 +350,8 @@ class LimitService:
                 (scope, kind), reason = charge.lacks, self._wait_reason(charge)
                 is_reported = not only_budgets
                 if kind == "money":
-                    is_short = charge.money > self.free_budget(scope, self.ledger.rules(scope) or NONE)
+                    room = self.room(scope, self.ledger.rules(scope) or NONE)
+                    is_short = room.free < charge.money <= room.left  # beyond that, it is about to be refused
                     is_reported = is_short or (is_reported and clock() >= charge.queued_s + ROUTINE_WAIT_S)
             if is_reported and _is_of(runs, charge, scope):
                 found[reason] += 1 + charge.behind
@@ -566,7 +567,7 @@ class LimitService:
         elif self._shares is not None and (left := self._shares.left(account)):
             cost, rest = distinct_dollars(charge.money / NANO, left / NANO)
             message += f": this call might cost {cost}, more than the {rest} that is left"
-            remedy = "send a shorter prompt or a lower max_tokens, or raise the budget"
+            remedy = "send a shorter prompt or set a lower max_tokens, or raise the budget"
         if scope == "run":
             return BudgetUsedUp(message, run_id=name)
         advised_usd = advised_limit(rules.money, self.room(account, rules).left, reservation)

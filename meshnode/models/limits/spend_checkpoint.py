@@ -125,23 +125,32 @@ def _total_spend_sql(scope: str, name: str) -> str:
 def _record_interrupted(database: sqlite3.Connection, held: Mapping[tuple[str, int], int]) -> None:
     """Record the amount that budgets were charged for interrupted requests.
 
-    A request is charged to all its accounts, so only one scope is used, to avoid double counting. A sweep comes after
-    its members and a job after its children, whose amounts are part of its total.
+    A request is charged to all its accounts, so only one scope is used, to avoid double counting. If that has one such
+    account, runs get their parts of its amount. A sweep comes after its members and a job after its children, whose
+    amounts are part of its total.
     """
     depths = dict(database.execute("SELECT 'run ' || run, count(*) FROM paid_by GROUP BY run"))
     newest = dict(reversed(dict(sorted(held, key=lambda one: (depths.get(one[0], 0), one))).items()))
-    for scope in SCOPES:
-        found = {account: period for account, period in newest.items() if account.startswith(f"{scope} ")}
-        for account, period in found.items():
-            name = _scope_and_name(account)[1]
-            before = database.execute("SELECT money FROM noted WHERE (account, period) = (?, ?)", (account, period))
-            if (begun := before.fetchone()) is None:
-                continue  # excluded, or written by an earlier release
-            (noted,) = database.execute(_total_spend_sql(scope, name), (name,)).fetchone()
-            if (money := held[account, period] - (noted - begun[0])) > 0:
-                columns = [name if column == scope else "" for column in ("model", "program", "run", "node", "user")]
-                database.execute(
-                    "INSERT INTO cut_off VALUES (?, ?, ?, ?, ?, ?, ?)", (int(time.time() // 3600), *columns, money)
-                )
-        if found:
-            return
+
+    def unrecorded(account: str) -> int:
+        key = account, newest[account]
+        begun = database.execute("SELECT money FROM noted WHERE (account, period) = (?, ?)", key).fetchone()
+        if begun is None:
+            return 0  # excluded, or written by an earlier release
+        scope, name = _scope_and_name(account)
+        (noted,) = database.execute(_total_spend_sql(scope, name), (name,)).fetchone()
+        return max(0, held[key] - int(noted - begun[0]))
+
+    def record(*accounts: str) -> None:
+        names = dict(map(_scope_and_name, accounts))
+        columns = [names.get(column, "") for column in ("model", "program", "run", "node", "user")]
+        money = min(map(unrecorded, accounts))
+        if money:
+            database.execute("INSERT INTO cut_off VALUES (?, ?, ?, ?, ?, ?, ?)", (time.time() // 3600, *columns, money))
+
+    by_scope = {scope: [account for account in newest if account.startswith(f"{scope} ")] for scope in SCOPES}
+    charged = list(filter(unrecorded, next(filter(None, by_scope.values()), [])))
+    for run in by_scope["run"] if len(charged) == 1 else ():
+        record(*charged, run)
+    for account in charged:
+        record(account)

@@ -124,7 +124,10 @@ class ModelDispatcher:
         holder = await self._routes.find_holder(call) if call.form != "chat" else None
 
         def choose(failed: Collection[_NamedEndpoint]) -> _NamedEndpoint | None:
-            chosen = self._choose(call, [one.target for one in failed], holder)
+            excluded = [one.target for one in failed]
+            for one in failed:
+                excluded += self._no_cheaper_than(one.target, call.model) if one.is_over_budget else ()
+            chosen = self._choose(call, excluded, holder)
             if chosen is not None:
                 tried.append(chosen)
                 if used is not None:
@@ -145,6 +148,11 @@ class ModelDispatcher:
         answer, _ = await request_with_retry(call, choose, policy, pause, absence, this.note_billed)
         return answer
 
+    def _no_cheaper_than(self, refused: RoutableEndpoint, model: str) -> list[RoutableEndpoint]:
+        """Return the endpoints that the same budgets would refuse too, or that would pay for the same cut again."""
+        price = refused.offer().usd_out
+        return [one for one in self.endpoints_of(model) if 0 < price <= one.offer().usd_out]
+
     def _send_hedge(self, call: Call, used: list[RoutableEndpoint]) -> Awaitable[Answer] | None:
         chosen = self._choose(call, used)
         return chosen.answer(call) if chosen is not None and chosen.target.is_free else None
@@ -153,7 +161,7 @@ class ModelDispatcher:
 class _NamedEndpoint:
     """Labels an endpoint's responses and errors with its name. last_failure: shown during backoff."""
 
-    __slots__ = ("_send", "endpoint", "is_busy", "last_failure", "target")
+    __slots__ = ("_send", "endpoint", "is_busy", "is_over_budget", "last_failure", "target")
 
     def __init__(self, target: RoutableEndpoint, send: Backend, endpoint: str) -> None:
         self.target = target
@@ -161,6 +169,7 @@ class _NamedEndpoint:
         self.endpoint = endpoint
         self.last_failure = ""
         self.is_busy = False
+        self.is_over_budget = False
 
     async def answer(self, call: Call) -> Answer:
         """Send the request to the endpoint."""
@@ -173,6 +182,7 @@ class _NamedEndpoint:
             raise
         if answer.status >= 400:
             self.is_busy = verdict_of(answer) is Verdict.BUSY
+            self.is_over_budget = verdict_of(answer) is Verdict.BUDGET
             problem = "refuses calls" if self.is_busy else "fails"
             self.last_failure = format_wait_reason(
                 self.endpoint, f"{SERVER} {problem} ({summarize_error(answer.status, answer.body or b'')})"

@@ -29,6 +29,7 @@ class Vendor:
     def __init__(self):
         self.usd = 0.0
         self.cut = 0
+        self.refusal_status = 400
         self.refuses = lambda limit: False
         self.is_open = asyncio.Event()
         self.is_open.set()
@@ -46,7 +47,7 @@ class Vendor:
         body = request.json
         limit = limit_of(body)
         if self.refuses(limit):
-            return await whole(400, {"error": {"message": "this is not acceptable"}})(request, write)
+            return await whole(self.refusal_status, {"error": {"message": "this is not acceptable"}})(request, write)
         needed = int(body["messages"][0]["content"].split()[0])
         tokens = min(needed, limit or needed)
         self.usd += PROMPT_TOKENS * INPUT_USD + tokens * OUTPUT_USD
@@ -273,8 +274,9 @@ async def test_a_premium_tier_and_a_client_outside_runs_do_not_get_the_last_of_a
         assert await ask(nodes[0], 200) == 200
 
 
-@pytest.mark.parametrize("stream", [False, True])
-async def test_a_lowered_request_that_is_refused_is_sent_again_unchanged(vendor, stream):
+@pytest.mark.parametrize(("stream", "status"), [(False, 400), (True, 413), (False, 500)])
+async def test_a_lowered_request_that_is_refused_is_sent_again_unchanged(vendor, stream, status):
+    vendor.refusal_status = status
     vendor.refuses = lambda limit: limit != LONGEST
     async with mesh(vendor.models) as nodes:
         await set_budget(nodes, 3)
@@ -324,3 +326,10 @@ async def test_a_model_reserves_at_most_its_longest_output_unless_it_has_exceede
         await set_budget(nodes, 1)
         assert await ask(nodes[0], tokens, run="", max_tokens=None) == tokens
         assert ("is used up" in str(await ask(nodes[0], 200, run="", max_tokens=None))) == is_refused
+
+
+async def test_another_node_does_not_pay_for_the_same_cut(vendor):
+    async with mesh(vendor.models, vendor.models) as nodes:
+        await set_budget(nodes, 0.1)
+        assert "is used up" in await ask(nodes[0], 20_000)
+    assert vendor.cut == 1

@@ -8,6 +8,7 @@ import pytest
 from consensus.machines.ledger import NANO
 from meshnode.models.limits.middleware import SenderDied
 from meshnode.models.limits.spend_checkpoint import SpendCheckpoint
+from meshnode.models.limits.spend_records import SpendRecords
 from meshnode.models.node_services import DirectRequest, Settlement
 from meshnode.models.request_types import Call, Origin, Usage
 from tests.meshnode.models.limits.test_ample_budget import LONGEST, OUTPUT_USD, set_budget
@@ -50,3 +51,16 @@ async def test_a_dead_worker_is_charged_the_estimate_and_a_timeout_its_reservati
     await send(node, settlement)
     (total,) = node.models.spending.sums("run", 0)
     assert total.cut_off / NANO == pytest.approx(charged * OUTPUT_USD, rel=0.01)
+
+
+async def test_a_run_under_the_budget_of_a_model_reports_its_part_of_a_crash(tmp_path):
+    spending = SpendRecords(tmp_path)
+    checkpoint = SpendCheckpoint(spending.database, spending.write)
+    checkpoint.begin(1)
+    checkpoint.keep("model gpt", 7, 100)
+    checkpoint.keep("run r", 0, 60)
+    for _ in range(2):  # a second restart adds nothing
+        checkpoint.before()
+        assert {one.name: one.cut_off for one in spending.sums("run", 0)} == {"r": 60, "": 40}
+        assert {one.name: one.cut_off for one in spending.sums("model", 0)} == {"gpt": 100}
+    spending.database.close()
