@@ -362,6 +362,7 @@ class Execution:
             await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
             if interruption.done():
                 raise interruption.result()
+            gateway.has_succeeded = command.result().code == 0
         finally:
             self._is_finishing = True
             gateway.stop_spending()

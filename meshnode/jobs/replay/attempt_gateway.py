@@ -94,6 +94,7 @@ class AttemptGateway:
         self._watching: asyncio.Task[None] | None = None
         self.delay: str | None = None
         self.has_sent = False
+        self.has_succeeded = False  # its command has exited with 0
         self._interruption = Interruption()
         self.interrupt = self._interruption.report
         variables = JobVariables(attempt.secrets, attempt.env, attempt.dotenv_names, attempt.direct, attempt.shell)
@@ -253,10 +254,11 @@ class AttemptGateway:
         return flight
 
     def _abort_unread(self, flight: Flight) -> None:
-        """End a stream that the command has closed. If it has stopped instead, its next attempt needs the response."""
-        if not self._interruption.is_stopping.is_set():
+        """Abort a stream that the command has closed. If it was stopped, its next attempt needs the response."""
+        is_complete = self.has_succeeded and not flight.is_abandoned
+        if is_complete or not self._interruption.is_stopping.is_set():
             self._flights[flight].cancel()
-            self.counts.succeeded += 1
+            self.counts.succeeded += flight.was_read
 
     async def _watch_budgets(self) -> None:
         while self._flights:

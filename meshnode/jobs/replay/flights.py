@@ -10,8 +10,8 @@ from meshnode.models.middleware.stream_fanout import Broadcast
 from meshnode.models.request_types import Answer
 from meshnode.models.responses.held_streams import StreamEnd
 
-#: A stream that no client reads is aborted after this long. Until then, its command may turn out to have ended, its
-#: client may retry, or it may be complete and so be recorded.
+#: A stream is aborted after this long without a client. Until then, its command may turn out to
+#: have failed, its client may retry, or it may be complete and so be recorded.
 UNREAD_S = 1.0
 
 
@@ -27,6 +27,7 @@ class Flight:
         self.headers: Mapping[bytes, bytes] = {}
         self.failure: MeshError | None = None
         self.is_key_rejected = False  # that failure lasts until the mesh gets another key
+        self.was_read = False  # a client has begun to read its stream
         self.is_abandoned = False  # the user has interrupted the command meanwhile
         self.is_held = asyncio.Event()  # see `billable.is_held`
         self._outcome: Answer | MeshError | None = None
@@ -81,6 +82,7 @@ class Flight:
         """Wait for the start of the response, and return a copy for one client. Raises MeshError."""
         await self._has_response.wait()
         if self._stream is not None:
+            self.was_read = True
             return self._stream.reader()
         if isinstance(outcome := self._outcome, MeshError):
             raise outcome
