@@ -389,7 +389,8 @@ class RunOwnership:
             for job in jobs_stopped_by(self._mesh, run_id, refusal.account):
                 # Before its script learns of this pause, and fails.
                 await pause_job(self._mesh, self.kind_of, job, str(error))
-        return budget_reason(self._mesh, owned.pause, error) + RESUMES
+        resumes = RESUMES if owned.pause.cause == PauseCause.MESH_BUDGET else ""  # a run's budget never renews
+        return budget_reason(self._mesh, owned.pause, error) + resumes
 
 
 def is_final(error: MeshError) -> bool:

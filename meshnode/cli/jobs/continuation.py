@@ -37,9 +37,11 @@ def command_line(**changes: str | bool) -> str:
     return shlex.join(["meshnode", str(context.command.name), *flags, "--", *words])
 
 
-def continuation(run: str, error: MeshError | None, *, needs_option: bool = False) -> tuple[str, str]:
+def continuation(
+    run: str, error: MeshError | None, *, has_responses: bool = True, needs_option: bool = False
+) -> tuple[str, str]:
     """Return an introduction, and the command line that continues a run which this error has stopped."""
-    changes = {"reuse": run}
+    changes = {"reuse": run} if has_responses else {}
     how = "" if click.get_current_context().params["budget_usd"] is None else " with the same budget for new requests"
     if isinstance(error, BudgetUsedUp) and error.advised_budget_usd:
         changes["budget_usd"] = budget_argument(error.advised_budget_usd)
@@ -48,4 +50,5 @@ def continuation(run: str, error: MeshError | None, *, needs_option: bool = Fals
         how = " once that budget has room"
     elif needs_option:
         how = " once you add the option that the error names"
-    return f"this replays its responses for free, and continues{how}", command_line(**changes)
+    action = "replays its responses for free, and continues" if has_responses else "starts it again"
+    return f"this {action}{how}", command_line(**changes)

@@ -91,9 +91,11 @@ def exec_command(words: tuple[str, ...], proxy: bool, node: MeshConnection, **op
         _say(f"error: the command was stopped: {error}")
     elif error and (not isinstance(error, AppError) or result.totals.failed or command.ending.code in (126, 127)):
         _say(f"error: {error}")  # any other is only the command's own exit code
-    has_responses = result.replay.recorded or result.replay.requested
+    has_responses = bool(result.replay.recorded or result.replay.requested)
     if command.ending is None or (command.is_interrupted and (command.ending.code or command.signal) and has_responses):
-        introduction, line = continuation(result.run, error, needs_option=result.needs_option)
+        introduction, line = continuation(
+            result.run, error, has_responses=has_responses, needs_option=result.needs_option
+        )
         _say(f"{introduction}:\n{line}")
     if command.signal in _REPEATED_SIGNALS:  # so that a calling shell reacts as it would without meshnode
         signal.signal(command.signal, signal.SIG_DFL)

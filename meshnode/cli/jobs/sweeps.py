@@ -97,11 +97,13 @@ def wait_for_sweep(sweep: str, node: MeshConnection, out: Path | None, *, as_jso
     missing = table.get("missing", 0)  # an earlier release does not know
     if left := missing + sum(one["status"] != "done" for one in table["members"]):
         advice = f"`meshnode logs RUN` has a job's output, and `meshnode submit --reuse {sweep} …` keeps the responses"
+        outcome = "did not succeed"
         if table["status"] == "paused" and not missing:
+            outcome = "are not done"
             advice = resume_advice(table)
         if table.get("unconfirmed_usd"):
             print_status(explain_unconfirmed(table["unconfirmed_usd"]))
-        print_status(f"error: {left} of {len(table['members']) + missing} jobs did not succeed; {advice}")
+        print_status(f"error: {left} of {len(table['members']) + missing} jobs {outcome}; {advice}")
     if left or not is_saved:
         click.get_current_context().exit(1)
 
