@@ -48,6 +48,8 @@ _USABLE_S = 1.0  # a grant stays valid for at least this long after the usual la
 _LOOKAHEAD_S = 2.0  # a small request is not parked if there is room this soon
 _FIRST_S = 0.25  # shortest window for estimating demand
 _MAX_LEASED_AHEAD = 64  # requests of one caller to lease for, assuming that they resemble its first
+_BURST_FACTOR = 16  # a budget lease has room for this many times its reservations
+_BURST_PARTS = 256  # unless that is more than 1/256 of the budget
 _CHECKPOINT_STEPS = 8  # each checkpoint covers at most 1/8 of the remaining lease
 #: Serial number jump that exceeds any Take still in flight from a previous process.
 _SERIAL_JUMP = 1 << 20
@@ -454,8 +456,9 @@ class Shares:
             queued = covered + sum(charge.money for charge in waiting)
             budget.expected = math.ceil((budget.spent - budget.reported) / elapsed_s * MONEY_S)
             budget.reported = budget.spent
-            # Reservations are far above the spending, so extrapolating them would take the budget from other nodes.
-            ahead = budget.expected + budget.reserved // 8
+            # Room for a burst must not take the budget from other nodes, since reservations can be very large.
+            burst = min(_BURST_FACTOR * (queued - budget.spent), rules.money // _BURST_PARTS)
+            ahead = budget.expected + max(burst, budget.reserved // 8)
             wants = covered if is_idle or share.gives_back else queued + ahead
             share.gives_back = False
             share.most_spare = ahead + rules.money // 8

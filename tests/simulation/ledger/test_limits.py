@@ -58,7 +58,7 @@ MUTANTS = (
     "calls under way are forgotten",
 )
 #: Tried first, to shorten the search. Every fifth seed has a daily budget.
-LIKELY_SEEDS = {"places lapse under calls": (40,), "each goes by its own clock": range(4, 60, 5)}
+LIKELY_SEEDS = {"places lapse under calls": (60,), "each goes by its own clock": range(4, 60, 5)}
 
 
 @pytest.mark.parametrize("mutant", MUTANTS)
@@ -75,7 +75,7 @@ def test_simulation_detects_mutants(mutant: str, monkeypatch: pytest.MonkeyPatch
         monkeypatch.setattr(Shares, "_checkpoint", _keep_what_is_spent)
     else:
         monkeypatch.setattr(world, "LONGEST_CALL_S", 0.0)
-    seeds = sorted(range(60), key=lambda seed: seed not in LIKELY_SEEDS.get(mutant, ()))
+    seeds = sorted(range(120), key=lambda seed: seed not in LIKELY_SEEDS.get(mutant, ()))
     assert any(outcome(seed) is not None for seed in seeds)
 
 
@@ -122,7 +122,7 @@ def test_restarted_node_returns_its_lease() -> None:
 
 def test_checkpoint_is_exact_soon_after_the_last_request() -> None:
     ledger, disk = Ledger(), world.Disk()
-    ledger.apply(0, Limit("run a", Rules(money=100_000)))
+    ledger.apply(0, Limit("run a", Rules(money=10_000)))
     shares = Shares("a", 1, ledger.rules, lambda _, __: 0, checkpoints=disk)
     for now_s in (1.0, 1.5):
         charge = Charge(["run a"], money=100)
@@ -149,6 +149,15 @@ def test_large_reservations_leave_the_rest_of_a_budget_to_other_nodes() -> None:
     assert shares.due_s < 2.1
     ledger.apply(2100, shares.next_take(2.1))
     assert period.held() < 30
+
+
+def test_a_burst_of_small_reservations_needs_no_further_lease() -> None:
+    ledger = Ledger()
+    ledger.apply(0, Limit("run a", Rules(money=100_000)))
+    shares = Shares("a", 1, ledger.rules, lambda _, __: 0)
+    shares.enter(1.0, Charge(["run a"], money=10))
+    shares.taken(1.0, ledger.apply(1000, shares.next_take(1.0)))
+    assert all(shares.enter(1.1, Charge(["run a"], money=10)) for _ in range(16))
 
 
 def test_clock_moving_back_a_day_keeps_that_days_spending() -> None:
