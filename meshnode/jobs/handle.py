@@ -10,6 +10,7 @@ from pathlib import Path
 from consensus.machines.runs import ACTIVE, Action, RunRecord
 from meshnode.detached.api import RunHandle
 from meshnode.detached.earlier_formats import change_budget_of_done_job
+from meshnode.detached.follow_up import resume_covered_runs
 from meshnode.errors import BudgetUsedUp, InvalidInput, MeshError, StorageError, Unreachable
 from meshnode.jobs.files import save_files
 from meshnode.jobs.reader import JobReader, JobResult
@@ -77,6 +78,8 @@ class JobHandle(RunHandle):
                 )
             await change_budget_of_done_job(self._mesh, self.id, before, budget)
         await super()._control(action, budget)
+        if budget is not None and self._mesh.state.machine.runs.unfinished_children(self.id):
+            await resume_covered_runs(self._mesh)
 
 
 async def follow_log(job: JobReader, may_write: Callable[[], Awaitable[bool]] | None = None) -> AsyncIterator[str]:

@@ -12,6 +12,7 @@ from typing import TypeVar, cast
 from consensus.machines.ledger import NANO
 from consensus.machines.runs import ACTIVE, UNFINISHED, RunRecord, Status, member_id, member_number
 from meshnode.detached.api import DetachedRuns
+from meshnode.detached.follow_up import resume_covered_runs
 from meshnode.detached.messages import LiveProgress
 from meshnode.detached.pauses import pause_of, sweep_pause
 from meshnode.detached.status import catch_up, poll_owner, status_of
@@ -114,6 +115,8 @@ class SweepHandle:
                 raise InvalidInput(f"{self.id} has no budget to change; submit it again with --reuse and --budget-usd")
             await commit_limit(self._mesh.state, budget_limit(self.id, budget_usd))
         await self._control(("paused", "failed"), lambda job: job.resume(prices=prices), self.jobs)
+        if budget_usd is not None and any(map(self._has_children, self.jobs)):
+            await resume_covered_runs(self._mesh)
 
     async def delete(self) -> None:
         """Delete all members. Raises InvalidInput if one is queued or running."""
