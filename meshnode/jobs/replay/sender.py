@@ -50,9 +50,9 @@ def diagnose(outcome: Answer | MeshError, *, is_known_model: bool, is_own_key: b
     error = outcome if isinstance(outcome, MeshError) else exception_for(outcome, outcome.body or b"")
     match verdict := verdict_of(outcome):
         case Verdict.BUDGET:  # used up, or impossible to enforce without a price
-            return error if isinstance(error, BudgetUsedUp) else InvalidInput(
-                str(error), reason=error.reason
-            ), Remedy.STOP
+            if isinstance(error, BudgetUsedUp):
+                return error, Remedy.STOP
+            return InvalidInput(str(error), reason=error.reason), Remedy.STOP
         case Verdict.MISSING if not is_known_model:
             return error, Remedy.DELIVER
         case Verdict.KEY_REJECTED if is_own_key:

@@ -12,7 +12,7 @@ from meshnode.models.request_types import Usage
 DEFAULT_OUTPUT_TOKENS = 4096  # least output reserved for a request that sets no maximum
 MAX_OUTPUT_TOKENS = 128_000  # assumed longest output of any model
 DECAY = 0.98
-#: Lower maxima from the vendors' model pages, by the start of a listed name. The price list has none.
+#: Lower maxima as LiteLLM's model list states them, by the start of a listed name. The price list has none.
 _MAX_OUTPUTS = {"gpt-4o": 16_384, "gpt-4.1": 32_768, "gpt-4-turbo": 4096, "gemini-2": 65_536, "gemini-3": 65_536}
 _LEAST_GENEROUS_TOKENS = 512
 _MAX_BYTES_PER_TOKEN = 5  # English prose has a little over 4

@@ -181,8 +181,9 @@ class _NamedEndpoint:
             error.args = (f"{self.endpoint}: {error}",)
             raise
         if answer.status >= 400:
-            self.is_busy = verdict_of(answer) is Verdict.BUSY
-            self.is_over_budget = verdict_of(answer) is Verdict.BUDGET
+            verdict = verdict_of(answer)
+            self.is_busy = verdict is Verdict.BUSY
+            self.is_over_budget = verdict is Verdict.BUDGET
             problem = "refuses calls" if self.is_busy else "fails"
             self.last_failure = format_wait_reason(
                 self.endpoint, f"{SERVER} {problem} ({summarize_error(answer.status, answer.body or b'')})"

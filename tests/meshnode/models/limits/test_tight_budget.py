@@ -1,4 +1,4 @@
-"""What the vendors' SDKs see of lowered requests. The model is on another node than their gateway."""
+"""Requests with lowered output limits, read by the vendors' SDKs. The gateway and the model are on different nodes."""
 
 import asyncio
 import json
