@@ -84,12 +84,13 @@ def up(client: bool, unset: tuple[str, ...], service: bool, foreground: bool, as
             changes.append("the service")
         if not changes:
             launch.saved.save()  # a new flag may repeat a default
-            _report(node, "is already running", launch, as_json=as_json)
+            tolerance = _tolerance(node) if "seeds" in given and not as_json else None
+            _report(node, "is already running", launch, as_json=as_json, tolerance=tolerance)
             return
     launch.check_service()
     if node is not None:
         print_status(f"restarting {node.name}; changed: {', '.join(changes)}")
-    _start(launch, before, as_json=as_json)
+    _start(launch, before, as_json=as_json, is_joining="seeds" in given)
 
 
 @click.command()
@@ -106,10 +107,14 @@ def restart(as_json: bool) -> None:
     _start(launch, before, as_json=as_json)
 
 
-def _start(launch: _Launch, before: SavedMesh | None, *, as_json: bool) -> None:
-    """Replace the running node, if any. If the new one fails, the earlier setup stays saved, and runs again."""
+def _start(launch: _Launch, before: SavedMesh | None, *, as_json: bool, is_joining: bool = False) -> None:
+    """Replace the running node, if any. If the new one fails, the earlier setup stays saved, and runs again.
+
+    is_joining: whether the command names seeds.
+    """
     saved = launch.saved
-    is_new = saved.mesh_id is None and not launch.config.seeds
+    had_mesh = saved.mesh_id is not None
+    is_new = not had_mesh and not launch.config.seeds
     if not saved.key_file.exists() and not (is_new and "key_file" not in saved.settings):
         raise ConfigError(f"the mesh key {saved.key_file} is missing; get it with `meshnode join TOKEN`")
     was_running = launch.stop_running_node()
@@ -131,8 +136,24 @@ def _start(launch: _Launch, before: SavedMesh | None, *, as_json: bool) -> None:
         raise MeshError(
             f"{error}. The changes are not saved: without them, `meshnode up` starts it as before"
         ) from None
-    if node is not None:
+    if node is None:
+        return
+    if is_joining:
+        _report_join(node, launch, had_mesh=had_mesh, as_json=as_json)
+    else:
         _report(node, "founded a mesh" if is_new else "is up", launch, as_json=as_json)
+
+
+def _report_join(node: LocalNode, launch: _Launch, *, had_mesh: bool, as_json: bool) -> None:
+    """Report the outcome of `up --seed`. A node that already has a mesh starts even if its seeds ignore it."""
+    is_alone = len(get(node, "/members")) == 1
+    if is_alone and had_mesh:
+        print_status(
+            f"warning: {node.name} has reached no other member, and stays in its earlier mesh; if the seed is in "
+            "another one, run `meshnode down --leave`, and then `meshnode up` with --seed and that mesh's --mesh-key"
+        )
+    outcome = "is up" if is_alone or had_mesh else "joined the mesh"
+    _report(node, outcome, launch, as_json=as_json, tolerance=None if as_json else _tolerance(node))
 
 
 def _start_as_before(before: SavedMesh, failed: SavedMesh) -> bool:

@@ -395,8 +395,11 @@ def _is_loopback(address: SocketAddress) -> bool:
 
 
 def other_mesh(theirs: str | None, ours: str) -> str:
-    """Format the error message for a mesh id mismatch."""
-    return f"it belongs to mesh {theirs}, this node to mesh {ours}; use another seed, or another data directory"
+    """Format the error message for a mesh id mismatch. The seed cannot know how the joining node was started."""
+    return (
+        f"it belongs to mesh {theirs}, this node to mesh {ours}; use another seed, or another data directory; "
+        "if `up` started this node, leave its mesh with `meshnode down --leave`, and then join again"
+    )
 
 
 def duplicate(node_id: str, holder: IdentityHolder) -> str:

@@ -1,0 +1,27 @@
+"""`up --seed` reports what it has joined, or how to leave the mesh that a forgotten `--seed` has founded."""
+
+from __future__ import annotations
+
+from tests.acceptance.test_joining import Machine
+from tests.acceptance.test_joining import machines as machines
+
+
+def test_the_advice_after_a_forgotten_seed_leads_into_the_mesh(machines: list[Machine]) -> None:
+    server, box, laptop = machines
+    assert "tolerates" not in server(f"up {server.flags}")
+    seed = f"--seed {server.json('members')[0]['address']}"
+    key = f"--mesh-key {next(server.home.rglob('mesh.key'))}"
+    laptop(f"up --client {laptop.flags} {seed} {key}")  # a founder that is alone would join the other mesh
+
+    assert "founded a mesh" in box(f"up {box.flags}")
+    box("down")
+    assert "`meshnode down --leave`" in box(f"up {seed} {key}", code=1)
+    without_key = box(f"up {seed}")
+    assert "warning: box has reached no other member" in without_key
+    assert "`meshnode down --leave`" in without_key
+
+    box("down --leave")
+    joined = " ".join(box(f"up {box.flags} {seed} {key}").split())
+    assert "box joined the mesh" in joined
+    assert "tolerates 0 failures: while the only voter, server, is down" in joined
+    assert "warning" not in joined
