@@ -347,10 +347,15 @@ class RunHandle:
         await self._mesh.state.barrier("linearizable")
         if (record := self._record()).status not in (*UNFINISHED, "failed"):
             return False
-        with suppress(*(() if record.retry_failed else (MeshError, TimeoutError))):
-            async with asyncio.timeout(None if record.retry_failed else POLL_S):
-                return part_in(await self._read("parts", RESULT - 1), RESULT) is not None
+        if record.retry_failed:
+            return await self._has_result()
+        with suppress(MeshError, TimeoutError):
+            async with asyncio.timeout(POLL_S):
+                return await self._has_result()
         return False
+
+    async def _has_result(self) -> bool:
+        return part_in(await self._read("parts", RESULT - 1), RESULT) is not None
 
     async def _add_prices(self, prices: Mapping[str, tuple[float, float]]) -> None:
         raise InvalidInput(f"only a job takes prices; {set_price(min(prices))}")

@@ -16,7 +16,7 @@ import structlog
 from meshnode.core.backoff import backoff_delay
 from meshnode.core.text.counts import counted
 from meshnode.core.text.json_text import to_json
-from meshnode.core.text.money import dollars, plus_unconfirmed
+from meshnode.core.text.money import dollars_spent, plus_unconfirmed
 from meshnode.detached.status import RunStatus
 from meshnode.errors import ConfigError, InvalidInput, MeshError
 from meshnode.evaluation.options import NO_METRIC
@@ -60,7 +60,7 @@ def message_of(status: RunStatus) -> dict[str, Any]:
         figures.append(f"{counted(status.failed, 'row')} failed")
     if status.spent_usd is not None:
         unconfirmed = plus_unconfirmed(status.unconfirmed_usd)
-        figures.append(f"spent {'at least ' if status.spend_lacks else ''}{dollars(status.spent_usd)}{unconfirmed}")
+        figures.append(f"spent {dollars_spent(status.spent_usd, status.spend_lacks)}{unconfirmed}")
     lines = [
         f"meshnode run {title} of {status.program} {headline}" + (f": {status.reason}" if status.reason else ""),
         ", ".join(figures),

@@ -374,7 +374,7 @@ class Evaluation:
                         self._outages.note_success(pending, row)
                     if row.error is None or not (self._settings.retry_failed or row.error.is_provisional):
                         self._rows.resumed += 1
-                        self._rows.count_standing(row, -self._counts_standing)
+                        self._remove_standing(row)
                         self._conditions.add((UNRECORDED,) if row.facts is None else row.facts)
                         self._accept(row, digest_of(packed))
                         continue
@@ -659,9 +659,13 @@ class Evaluation:
             except Exception as raised:  # by the caller's on_row
                 self._abort(raised)
 
+    def _remove_standing(self, row: Row) -> None:
+        if self._counts_standing:
+            self._rows.count_standing(row, -1)
+
     def _accept(self, row: Row, digest: bytes) -> None:
         if self._replaced and (old := self._replaced.pop(row.index, None)) is not None:
-            self._rows.count_standing(old, -self._counts_standing)
+            self._remove_standing(old)
         self._rows.accept(row, digest)
         if not self._rows.done % REFILL_EVERY:
             self._room.set()

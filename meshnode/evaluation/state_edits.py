@@ -13,7 +13,7 @@ from typing import Any
 import msgspec
 
 from meshnode.core.text.json_text import to_common_json
-from meshnode.programs.dspy_state import demos_by_predictor, predictors_in
+from meshnode.programs.dspy_state import demos_by_predictor, named_predictors_in, predictors_in
 from meshnode.programs.state_validation import MODEL
 
 
@@ -42,8 +42,8 @@ class FileNotes(msgspec.Struct, frozen=True):
 
 def prompt_digests(content: Mapping[str, Any], state: Mapping[str, Any]) -> tuple[str, str]:
     """Hash the instructions and demos that meshnode reads from a file, and those that DSPy reads."""
-    parts = {name: one for name, one in {**content, "": content}.items() if isinstance(one, Mapping)}
-    for_dspy = {name: [one["signature"], one.get("demos")] for name, one in parts.items() if "signature" in one}
+    parts = named_predictors_in({**content, "": dict(content)})  # stored digests give a bare predictor no name
+    for_dspy = {name: [one["signature"], one.get("demos")] for name, one in parts.items()}
     return _digest([state.get("instructions"), state.get("demos")]), _digest(for_dspy)
 
 

@@ -17,6 +17,7 @@ from typing import Any
 
 import dspy
 
+from meshnode.core.config.vendors import base_variables_of
 from meshnode.integrations import dspy_provider
 from meshnode.integrations.dspy_hooks import EXECUTION, wrap, wrap_class_method
 from meshnode.integrations.dspy_provider import PREFIX
@@ -186,9 +187,10 @@ def _with_identity(call: Any, lm: Any) -> Any:
 
 def with_server(request: dict[str, Any]) -> dict[str, Any]:
     """Return a cache request in which the base URL counts, since two servers may use one model name."""
-    vendor = str(request.get("request", request).get("model")).partition("/")[0].upper()
+    vendor = str(request.get("request", request).get("model")).partition("/")[0]
     base = request.get("api_base") or request.get("base_url")
-    base = base or os.environ.get(f"{vendor}_API_BASE") or os.environ.get(f"{vendor}_BASE_URL")
+    for name in base_variables_of(vendor):
+        base = base or os.environ.get(name)
     return {**request, "server": str(base).partition("?")[0].rstrip("/")} if base else request
 
 

@@ -99,7 +99,7 @@ class DemoSizes:
 
     def _below_failures(self, trials: Sequence[Trial], demos: Sequence[Mapping[str, Any]]) -> list[Candidate]:
         """Return, for each model, the size below the smallest that failed on every example, unless that was tried."""
-        failed = (one.candidate.state for one in trials if one.failed == one.examples)
+        failed = (one.candidate.state for one in trials if one.has_failed)
         candidates = []
         for state in {one.get(MODEL): one for one in failed}.values():
             size = next((one for one in ladder.sizes_for(len(demos)) if one < demo_count(state)), 0)

@@ -332,7 +332,7 @@ class Optimizer:
             self._rule = sizes.rule
         await self._follow(sizes, base)
         self._rule = usual_rule
-        for trial in [one for one in self._trials()[1:] if one.is_scored and one.failed == one.examples][:1]:
+        for trial in [one for one in self._trials()[1:] if one.is_scored and one.has_failed][:1]:
             warn_of_outcome(f"{trial.candidate.note} failed on every example: {trial.error}")
         await self._try_next(further_candidates(self._space))
         return best_of(self._trials())
@@ -558,7 +558,7 @@ class Optimizer:
 
     async def _finish(self, trial: Trial) -> None:
         is_new = trial.number not in self._known
-        if trial.number == 0 and is_new and trial.failed == trial.examples and self._is_setup_error(trial.error):
+        if trial.number == 0 and is_new and trial.has_failed and self._is_setup_error(trial.error):
             raise MeshError(
                 f"each example failed for a reason that no candidate can change: {trial.error}; fix it and start again"
             )
@@ -584,7 +584,7 @@ class Optimizer:
         return not self._may_select_model() and category_of_name(error.partition(":")[0]).severity is Severity.ERROR
 
     def _give_up_if_hopeless(self) -> None:
-        if not self._may_select_model() and all(trial.failed == trial.examples for trial in self.done.values()):
+        if not self._may_select_model() and all(trial.has_failed for trial in self.done.values()):
             running = self._running.items()
             started = [self._runner.trial(number, one, rows, rows.rows) for number, (one, rows) in running if rows.rows]
             if len(trials := [*self._trials(), *started]) >= HOPELESS_TRIALS:
@@ -592,7 +592,7 @@ class Optimizer:
 
     def _require_success(self, trials: Sequence[Trial]) -> None:
         """Raise MeshError if every example of these trials has failed."""
-        if all(trial.failed == trial.examples for trial in trials):
+        if all(trial.has_failed for trial in trials):
             why = next((trial.error for trial in trials if trial.error), "")
             raise MeshError(f"no example succeeded with any of {len(trials)} candidates: {why}; fix it and start again")
 
@@ -613,7 +613,7 @@ class Optimizer:
 
     async def _test_best(self) -> None:
         """Run the tests and the races that the verdict wants."""
-        if not self._test or all(trial.failed == trial.examples for trial in self.done.values()):
+        if not self._test or all(trial.has_failed for trial in self.done.values()):
             return
         self._evidence = evidence = Evidence()
         tested: dict[int, BatchedEvaluation] = {}

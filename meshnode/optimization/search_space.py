@@ -162,6 +162,11 @@ class Trial(msgspec.Struct, frozen=True, kw_only=True):
         return dict(zip(self.sources, self.demos, strict=False))
 
     @property
+    def has_failed(self) -> bool:
+        """Whether none of its examples succeeded."""
+        return self.failed == self.examples
+
+    @property
     def mean(self) -> float:
         """The score on the examples that it saw, which is not capped."""
         return round(100 * fmean(self.scores.values()), 2) if self.scores else self.score

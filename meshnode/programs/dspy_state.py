@@ -63,10 +63,14 @@ def for_display(demo: Mapping[str, Any], inputs: Collection[str]) -> dict[str, A
     return {name: with_media_named(demo[name]) for name in names if name != AUGMENTED or demo[name] is not True}
 
 
+def named_predictors_in(state: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the values of a saved state that are predictors, by key."""
+    return {name: part for name, part in state.items() if isinstance(part, dict) and "signature" in part}
+
+
 def predictors_in(state: Mapping[str, Any]) -> dict[str, Any]:
     """Return the state of each predictor in a file that DSPy can load. Other keys are ignored."""
-    found = {name: part for name, part in state.items() if isinstance(part, dict) and "signature" in part}
-    return found | ({BARE: state} if "signature" in state and "lm" in state else {})
+    return named_predictors_in(state) | ({BARE: state} if "signature" in state and "lm" in state else {})
 
 
 def for_dspy(saved: SavedProgram, state: Mapping[str, Any]) -> dict[str, Any] | None:

@@ -58,6 +58,15 @@ class NewestCopy(NamedTuple):
     fence: int
 
 
+class IdentifiedRun(NamedTuple):
+    """A run's id and form. form: None if no reachable node has it. newest_copy: of a detached run without a record."""
+
+    run_id: str
+    form: Form | None
+    record: RunRecord | None = None
+    newest_copy: NewestCopy | None = None
+
+
 class MeshRuns:
     """The stored runs of a whole mesh, filtered by who is asking.
 
@@ -165,7 +174,10 @@ class MeshRuns:
                 return to_json(_with_status(msgspec.json.decode(response), record)) if has_status else response
         # Other nodes may share a holder's database. An unlisted copy may be stale, so it reports its own status.
         try:
-            return await (self._query_newest if has_status else self._query_any)(query, params, node)
+            if not has_status:
+                return await self._query_any(query, params, node)
+            response, _ = await self._query_newest(query, params, node)
+            return response
         except InvalidInput:
             if record is None and (problem := self._mesh.state.freshness.problem):
                 raise Unreachable(f"no reachable node has run {run}, and {problem}") from None
@@ -218,43 +230,47 @@ class MeshRuns:
             raise InvalidInput(f"run {run} was deleted; `meshnode runs list` shows the others")
         return run, record
 
-    async def identify(self, name: str) -> tuple[str, RunRecord | None, Form | None]:
-        """Like `resolve`, with the run's form, or None if no reachable node has it."""
+    async def identify(self, name: str) -> IdentifiedRun:
+        """Like `resolve`, with the run's form."""
         is_current = await catch_up(self._mesh)
         run_id, record = await self.resolve(name)
         if record is not None:
-            return run_id, record, "detached"
+            return IdentifiedRun(run_id, "detached", record)
         try:
-            run = msgspec.json.decode(await self._query_newest("records", {"run": run_id}, ""), type=Run)
+            response, copy = await self._query_newest("records", {"run": run_id}, "")
         except (InvalidInput, Unreachable):
-            return run_id, None, None
+            return IdentifiedRun(run_id, None)
+        run = msgspec.json.decode(response, type=Run)
         if not run.settings.get("detached") or run.settings.get(MESH) != self._node.ready["mesh_id"]:
-            return run_id, None, "attached"  # of another mesh's run, too, only the stored copy is known here
+            # Of another mesh's run, too, only the stored copy is known here.
+            return IdentifiedRun(run_id, "attached", newest_copy=copy)
         if not is_current or await self._node.detached.submitter.is_in_flight(run_id):
-            return run_id, None, "detached"
+            return IdentifiedRun(run_id, "detached")
         await self._mesh.state.barrier("linearizable")  # its submission may have just ended
         if (record := self._mesh.state.machine.runs.get(run_id)) is not None:
-            return run_id, record, "detached"
-        copy = (await self.newest_copies([run_id])).get(run_id)
+            return IdentifiedRun(run_id, "detached", record)
         has_started = run.state != "running" or (copy is not None and copy.fence >= fence_of(1))
-        return run_id, None, "attached" if has_started else "upload"  # one that has started has lost its record
+        if has_started:  # it has lost its record
+            return IdentifiedRun(run_id, "attached", newest_copy=copy)
+        return IdentifiedRun(run_id, "upload")
 
     async def discard_upload(self, name: str) -> str:
         """Delete the copies of an interrupted submission, and return its id. Raises InvalidInput for any other run."""
-        run_id, _, form = await self.identify(name)
-        if form != "upload":
+        found = await self.identify(name)
+        run_id = found.run_id
+        if found.form != "upload":
             raise InvalidInput(f"run {run_id} is not a broken upload; see `meshnode runs status {run_id}`")
         await self._node.detached.submitter.discard(run_id)
         return run_id
 
-    async def _query_newest(self, query: str, params: Mapping[str, str], hint: str) -> bytes:
+    async def _query_newest(self, query: str, params: Mapping[str, str], hint: str) -> tuple[bytes, NewestCopy | None]:
         """Like `_query_any`, for a response with the run's settings. Later queries go to the same copy."""
         run, response = params["run"], await self._query_any(query, params, hint)
         is_detached = msgspec.json.decode(response)["settings"].get("detached")
         if not is_detached or (copy := (await self.newest_copies([run])).get(run)) is None:
-            return response
+            return response, None
         self._remember(run, copy.node)
-        return await self._query_any(query, params, hint)
+        return await self._query_any(query, params, hint), copy
 
     def _remember(self, run: str, node: str) -> None:
         if len(self._locations) >= MAX_LOCATIONS:

@@ -21,7 +21,7 @@ from meshnode.cli.jobs.continuation import RepeatableCommand, command_line, cont
 from meshnode.cli.jobs.reuse import print_reuse
 from meshnode.core.run_warnings import listen_for_warnings, warn
 from meshnode.core.text.counts import counted
-from meshnode.core.text.money import dollars, explain_unconfirmed, plus_unconfirmed
+from meshnode.core.text.money import dollars, dollars_spent, explain_unconfirmed, plus_unconfirmed
 from meshnode.errors import AppError, JoinError, MeshError, NoLeader, Unreachable
 
 if TYPE_CHECKING:
@@ -127,8 +127,7 @@ def _report(result: JobResult, spent: Spent | None, budget_usd: float | None) ->
         _say(line)
     replayed = f", {replay.replayed:,} of {replay.recorded:,} replayed" if replay.recorded else ""
     masked = f" ({replay.masked:,} with another time or id)" if replay.masked else ""
-    cost = dollars(spent.usd) + plus_unconfirmed(spent.unconfirmed_usd) if spent else dollars(0.0)
-    cost = f"at least {cost}" if spent and spent.lacks else cost
+    cost = dollars_spent(spent.usd, spent.lacks) + plus_unconfirmed(spent.unconfirmed_usd) if spent else dollars(0.0)
     limit = "with no budget" if budget_usd is None else f"of {dollars(budget_usd)}"
     new = counted(replay.requested, "new response")
     _say(f"run {result.run}: {new}{replayed}{masked}; spent {cost} {limit}")

@@ -20,7 +20,7 @@ from meshnode.cli.common.warning_output import mark_as_shown, print_warning, pri
 from meshnode.cli.connection.http_client import get, get_chunks, get_lines
 from meshnode.cli.connection.mesh_connection import MeshConnection
 from meshnode.cli.connection.reconnection import pause_before_retry
-from meshnode.core.text.money import dollars, explain_unconfirmed, plus_unconfirmed
+from meshnode.core.text.money import dollars, dollars_spent, explain_unconfirmed, plus_unconfirmed
 from meshnode.core.text.terminal_escaping import visible
 from meshnode.errors import InvalidInput, MeshError, Unreachable
 from meshnode.jobs.receipt import economy_hint, receipt_pairs
@@ -279,9 +279,9 @@ def _print_result(result: Mapping[str, Any], saved: Mapping[str, Path] | None) -
 
 def _spend(result: Mapping[str, Any]) -> str | None:
     spent, unconfirmed, absent = result["spent_usd"], result.get("unconfirmed_usd"), result.get("spend_lacks")
-    amount = dollars(spent or 0.0) + plus_unconfirmed(unconfirmed)
+    amount = dollars_spent(spent, absent) + plus_unconfirmed(unconfirmed)
     if absent:
-        return f"at least {amount}; this may lack the last records of {', '.join(absent[:5])}"
+        return f"{amount}; this may lack the last records of {', '.join(absent[:5])}"
     return None if spent is None else amount
 
 

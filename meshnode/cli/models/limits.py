@@ -12,7 +12,7 @@ from meshnode.cli.connection.flags import mesh_options
 from meshnode.cli.connection.http_client import get, post
 from meshnode.cli.connection.mesh_connection import MeshConnection
 from meshnode.core.text.counts import counted
-from meshnode.core.text.money import amount, dollars, explain_unconfirmed
+from meshnode.core.text.money import absent_node_names, amount, dollars, explain_unconfirmed
 
 
 @click.command()
@@ -92,9 +92,8 @@ def spend(node: MeshConnection, as_json: bool, by: str, since: str | None) -> No
     else:
         print_status("no model was called in that period")
     members = [] if as_json else get(node, "/members")
-    live = {one["name"] for one in members if one["state"] == "alive"}
-    absent = {one["name"] for one in members if one["role"] == "node" and one["state"] not in ("alive", "left")}
-    if down := [f"the former {name}" if name in live else name for name in sorted(absent)]:
+    down = absent_node_names((one["name"], one["role"], one["state"]) for one in members)
+    if down:
         print_status(f"this is a lower bound: it may lack the last records of {', '.join(down[:5])}")
 
 

@@ -199,7 +199,7 @@ def optimize(
     reserve_stdout()
     with found.in_use(), live_view(program) as show:
         result = coordinator.optimize(program, found.examples, settings, show)
-    has_failed = all(trial.failed == trial.examples for trial in result.trials)
+    has_failed = all(trial.has_failed for trial in result.trials)
     report(result.to_json(), None if has_failed else out, as_json=as_json)
     if has_failed:
         raise MeshError(f"no example succeeded with any candidate: {result.trials[0].error}")

@@ -12,7 +12,7 @@ import click
 from meshnode.cli.common.output import failure_pairs, print_json, print_pairs, print_status
 from meshnode.cli.common.warning_output import print_warning, print_warnings
 from meshnode.cli.connection.mesh_connection import MeshConnection
-from meshnode.core.text.money import dollars, explain_unconfirmed, plus_unconfirmed
+from meshnode.core.text.money import dollars, dollars_spent, explain_unconfirmed, plus_unconfirmed
 
 if TYPE_CHECKING:
     from meshnode.cli.evaluate.execution import ProgramClient
@@ -139,8 +139,7 @@ def format_run_spend(status: Mapping[str, Any]) -> str | None:
         return None
     return "".join(
         (
-            "at least " if status.get("spend_lacks") else "",
-            dollars(spent or 0.0),
+            dollars_spent(spent, status.get("spend_lacks")),
             plus_unconfirmed(unconfirmed),
             f" of {dollars(budget)}" if budget else "",
         )

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 from meshnode.cli.common.output import CELL, brief, print_json_list, print_line, print_pairs, print_status, print_table
 from meshnode.core.text.counts import counted
 from meshnode.core.text.json_text import to_json
-from meshnode.core.text.money import dollars, plus_unconfirmed
+from meshnode.core.text.money import dollars_spent, plus_unconfirmed
 from meshnode.evaluation.conditions import RETRY_HINT
 from meshnode.evaluation.table_export import error_line, line_of, plain
 
@@ -182,7 +182,7 @@ def format_spend(spent: Mapping[str, Any]) -> str:
     """Format `EvaluationResult.spent`."""
     calls, tokens = spent["calls"], spent["prompt_tokens"] + spent["completion_tokens"]
     unpriced = spent.get("unpriced_calls", 0)  # missing in older runs
-    cost = ("at least " if spent.get("lacks") else "") + dollars(spent["usd"])
+    cost = dollars_spent(spent["usd"], spent.get("lacks"))
     if unpriced:
         cost = "the price is not known" if unpriced == calls else f"{cost} and {unpriced:,} calls without a known price"
     cost += plus_unconfirmed(spent.get("unconfirmed_usd"))

@@ -58,9 +58,14 @@ class Vendor(NamedTuple):
         return is_proxy or self.models.match(model) is not None
 
 
+def base_variables_of(provider: str) -> tuple[str, str]:
+    """Return the variables from which LiteLLM takes the base URL of any provider."""
+    return f"{provider.upper()}_API_BASE", f"{provider.upper()}_BASE_URL"
+
+
 def _compatible(name: str, base: str, *other_keys: str) -> Vendor:
-    keys, bases = (f"{name.upper()}_API_KEY", *other_keys), (f"{name.upper()}_API_BASE", f"{name.upper()}_BASE_URL")
-    return Vendor(name, re.compile(f"{name}/."), keys, bases, compatible_base=base)
+    keys = (f"{name.upper()}_API_KEY", *other_keys)
+    return Vendor(name, re.compile(f"{name}/."), keys, base_variables_of(name), compatible_base=base)
 
 
 VENDORS = {

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Collection, Iterable
 
 
 def amount(usd: float) -> str:
@@ -23,6 +24,20 @@ def distinct_dollars(larger: float, smaller: float) -> tuple[str, str]:
 def dollars(usd: float) -> str:
     """Format an amount followed by "USD"."""
     return f"{amount(usd)} USD"
+
+
+def absent_node_names(members: Iterable[tuple[str, str, str]]) -> list[str]:
+    """Name the nodes whose last spend records may be missing. members: the name, role and state of each."""
+    nodes = [(name, state) for name, role, state in members if role == "node" and state != "left"]
+    live = {name for name, state in nodes if state == "alive"}
+    absent = {name for name, state in nodes if state != "alive"}
+    return sorted(f"the former {name}" if name in live else name for name in absent)
+
+
+def dollars_spent(usd: float | None, absent_nodes: Collection[str] | None) -> str:
+    """Format an amount spent. It is a lower bound if it may lack the last records of absent nodes."""
+    text = dollars(usd or 0.0)
+    return f"at least {text}" if absent_nodes else text
 
 
 def plus_unconfirmed(usd: float | None) -> str:

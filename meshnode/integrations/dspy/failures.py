@@ -20,6 +20,7 @@ from typing import Any
 
 import dspy
 
+from meshnode.core.config.vendors import base_variables_of
 from meshnode.core.text.redaction import current_redaction, redacted_message
 from meshnode.errors import InvalidInput, RemoteError
 from meshnode.integrations.dspy.codec import Classes, NotSerializable, decode, encode
@@ -42,7 +43,7 @@ def endpoint_fingerprint(lm: Any) -> str:
     model = str(getattr(lm, "model", ""))
     provider = model.partition("/")[0].upper()
     known = [settings.get(name) for name in ("api_base", "base_url", "api_key", "api_version", "organization")]
-    known += [os.environ.get(f"{provider}_{name}") for name in ("API_BASE", "BASE_URL", "API_KEY")]
+    known += [os.environ.get(name) for name in (*base_variables_of(provider), f"{provider}_API_KEY")]
     addresses = [str(value) for value in known if value is not None]
     if any(part in address for address in addresses for part in _LOOPBACK):
         addresses.append(_this_host())  # loopback is a different endpoint on each host

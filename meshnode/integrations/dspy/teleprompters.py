@@ -178,7 +178,7 @@ class Optimize(Teleprompter):
         scored = train if valset is None else program.rows(valset, "valset")
         request = InProcessRequest(**asdict(optimization_request(name, options)), program=program)
         found = _wait_for(run_optimization(lone_mesh(name, program.slots), name, scored, request, None))
-        if all(trial.failed == trial.examples for trial in found.trials):
+        if all(trial.has_failed for trial in found.trials):
             raise MeshError(f"no example succeeded with any candidate: {found.trials[0].error}")
         return found
 

@@ -11,7 +11,7 @@ from meshnode.core.config.vendors import VENDORS, may_be_offered, vendor_of
 from meshnode.jobs.replay.redirects import VENDOR_HOSTS
 from meshnode.jobs.replay.request_keys import RequestKey
 from meshnode.models.request_types import PATHS
-from meshnode.models.routing.advertisements import fingerprint
+from meshnode.models.routing.advertisements import upstream_fingerprint
 from meshnode.models.service import Models
 
 _ROUTES = sorted(PATHS.values(), key=len, reverse=True)  # "completions" also ends "chat/completions"
@@ -38,7 +38,7 @@ async def is_served_at(models: Models, model: str, base: str) -> bool:
     """Return whether all of the mesh's endpoints for a model use a base URL. Their nodes reveal only a hash of it."""
     await upstreams_in_mesh(models, model)  # which opens a vendor's model
     spellings = {base.replace(*pair, 1) for pair in (("//localhost", "//127.0.0.1"), ("//127.0.0.1", "//localhost"))}
-    expected = {fingerprint(api, one, model) for api in ("openai", "anthropic") for one in spellings}
+    expected = {upstream_fingerprint(api, one, model) for api in ("openai", "anthropic") for one in spellings}
     found = {offer.upstream for _, offer in models.offers() if offer.model == model}
     return bool(found) and found <= expected
 

@@ -26,7 +26,7 @@ from meshnode.models.middleware.timeouts import with_time_limits
 from meshnode.models.providers import health_check_of, provider_of
 from meshnode.models.request_types import UNMETERED, Answer, Backend, BackendMiddleware, Call, Usage
 from meshnode.models.responses.usage_types import FLEX_QUEUE_S
-from meshnode.models.routing.advertisements import Offer, OfferState, fingerprint, next_version
+from meshnode.models.routing.advertisements import Offer, OfferState, next_version, upstream_fingerprint
 from meshnode.models.routing.stored_responses import IssuedIds
 
 PROBE_DELAY_S = 1.0  # delay before the first health probe of a failing server; doubles each time
@@ -74,9 +74,8 @@ class Endpoint:
         self._probe_task: asyncio.Task[None] | None = None
         self._version = 0
         self._issued = IssuedIds()
-        address = (settings.base or "").partition("?")[0].rstrip("/")  # the query may hold a secret
         rules = (settings.default_params, settings.forced_params, settings.dropped_params, settings.max_output_tokens)
-        self._upstream = fingerprint(settings.api, address, settings.model or name, *[repr(rules)] * any(rules))
+        self._upstream = upstream_fingerprint(settings.api, settings.base or "", settings.model or name, rules)
         self.on_answered: Callable[[float, float, float], None] | None = None
         backend = with_native_formats(backend_of(self._provider, settings), self._provider)
         self._server = with_redaction(with_ollama_format(backend, self._provider, settings))

@@ -22,6 +22,7 @@ import structlog
 from channels.transport import ChannelName
 from meshnode.core.fan_out import alive_peers, is_large_mesh, request_all
 from meshnode.core.host import failed_writes
+from meshnode.core.text.money import absent_node_names
 from meshnode.errors import MeshError, StorageError, UnknownMethod
 from meshnode.mesh import Caller, Member, Mesh, Request
 from meshnode.models.limits.budget_calendar import DAY_S
@@ -290,10 +291,7 @@ def replica_candidates(mesh: Mesh) -> list[Member]:
 
 def unreachable_sources(mesh: Mesh) -> list[str]:
     """Return the names of the nodes whose last records may be missing, which makes a total a lower bound."""
-    nodes = [one for one in mesh.members() if one.role == "node" and one.state != "left"]
-    live = {one.name for one in nodes if one.state == "alive"}
-    absent = {one.name for one in nodes if one.state != "alive"}
-    return sorted(f"the former {name}" if name in live else name for name in absent)
+    return absent_node_names((one.name, one.role, one.state) for one in mesh.members())
 
 
 async def mesh_spend(mesh: Mesh, nodes: Iterable[str], query: GetSpend, timeout_s: float) -> list[SpendTotal]:

@@ -123,6 +123,12 @@ def fingerprint(*parts: str | bytes) -> bytes:
     return blake2b(_encode(parts), digest_size=8).digest()
 
 
+def upstream_fingerprint(api: str, base: str, model: str, rules: tuple[object, ...] = ()) -> bytes:
+    """Return the `upstream` of an offer. rules: the settings with which its endpoint changes requests."""
+    address = base.partition("?")[0].rstrip("/")  # the query may hold a secret
+    return fingerprint(api, address, model, repr(rules)) if any(rules) else fingerprint(api, address, model)
+
+
 def combined_upstream(offers: Iterable[Offer]) -> bytes:
     """Return a fingerprint of all upstream models behind these offers."""
     return fingerprint(*sorted({offer.upstream for offer in offers}))

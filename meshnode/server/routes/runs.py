@@ -67,10 +67,10 @@ class RunRoutes:
 
     async def _resolve(self, request: Request) -> Response:
         runs = await self._runs_for(request)
-        run, record, form = await runs.identify(request.path_params["run"])
+        run, form, record, copy = await runs.identify(request.path_params["run"])
         more: dict[str, object] = {} if record is None else {"by": record.spec.by}
-        if form == "attached" and "copy" in request.query_params and (found := await runs.newest_copies([run])):
-            more["newest_copy"] = {"node": node_name(self._mesh, found[run].node), "fence": found[run].fence}
+        if copy is not None and "copy" in request.query_params:
+            more["newest_copy"] = {"node": node_name(self._mesh, copy.node), "fence": copy.fence}
         return json_response({"run": run, "detached": record is not None, "form": form, **more})
 
     async def _discard(self, request: Request) -> Response:

@@ -1,4 +1,4 @@
-"""Follows the detached runs that a dashboard shows: the unfinished ones, and those that ended while it was open."""
+"""Follows the unfinished detached runs for a dashboard. A run's end is reported too, and triggers a refresh."""
 
 from __future__ import annotations
 
