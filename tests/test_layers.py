@@ -46,7 +46,7 @@ DEFERRED = {
     "meshnode.jobs.startup._meshnode_clients": ("aiohttp", "ssl", "urllib", "urllib3"),
     "meshnode.jobs.startup._meshnode_redirect": ("_meshnode_callers",),
     # Worker start-up: every worker process would load the node's logging, evaluation or model client.
-    "meshnode.integrations.dspy_provider": ("structlog", "meshnode.models"),
+    "meshnode.integrations.dspy_provider": ("meshnode.core.logs", "meshnode.models"),
     "meshnode.evaluation.metrics": ("meshnode.models.worker_client",),
     "meshnode.workers.code_version": ("importlib.metadata",),
     "meshnode.workers.output_capture": ("meshnode.core.logs",),
@@ -93,6 +93,7 @@ DURABLE = "meshnode.state.wal"
 WAL_TOOLS = {f"{DURABLE}.inspection", f"{DURABLE}.disaster_recovery", f"{DURABLE}.epochs"}
 # Modules that the WAL package may import.
 BELOW_DURABLE = {
+    "meshnode.core.logs",
     DURABLE,
     "channels.forks",
     "channels.rng",

@@ -16,18 +16,15 @@ from contextvars import ContextVar
 from typing import Any, NamedTuple
 from urllib.parse import unquote
 
-import structlog
-
 from meshnode.core.host.user_directories import unix_user
+from meshnode.core.logs import get_logger
 
 REJECTION_WINDOW_S = 60.0
 REJECTIONS_PER_CLIENT = 10
 REJECTIONS_PER_WINDOW = 100
 
 # This logger has its own level, so that `log_level` cannot disable the audit log.
-_log = structlog.wrap_logger(
-    None, wrapper_class=structlog.make_filtering_bound_logger(logging.INFO), logger_factory_args=("meshnode.audit",)
-)
+_log = get_logger("meshnode.audit", level=logging.INFO)
 
 
 class Actor(NamedTuple):

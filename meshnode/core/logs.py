@@ -1,4 +1,6 @@
-"""Structured, redacted logging to stderr: JSON lines, or readable text in a terminal.
+"""Structured, redacted logging to stderr.
+
+A node logs JSON lines, or readable text in a terminal. Other commands and scripts print plain "warning: …" lines.
 
 The process that starts a node configures it once. Standard library records (uvicorn, asyncio) use the same pipeline.
 Where available, a record includes the node, the Raft term, the channel, and the trace and span ids (see `meshnode tap
@@ -15,10 +17,11 @@ import sys
 from collections.abc import Callable, Iterator, Mapping, MutableMapping
 from contextvars import ContextVar
 from functools import lru_cache
-from typing import Any, Literal, NamedTuple, TextIO
+from typing import Any, NamedTuple, TextIO
 
 import structlog
 
+from meshnode.core.host.worker_log_config import LogFormat as LogFormat
 from meshnode.core.host.worker_log_config import LogSetup, export_log_setup
 from meshnode.core.text.redaction import current_redaction
 from meshnode.core.text.terminal_escaping import visible
@@ -26,7 +29,6 @@ from meshnode.core.tracebacks import one_line
 from meshnode.core.tracing import current
 from meshnode.recovery import category_of
 
-LogFormat = Literal["auto", "json", "text"]
 _LEVELS = (logging.DEBUG, logging.INFO, logging.WARNING, logging.ERROR, logging.CRITICAL)
 LogContextProvider = Callable[[str | None], Mapping[str, Any]]
 
@@ -55,6 +57,25 @@ class _Setup(NamedTuple):
 
 
 _setup: _Setup | None = None
+
+
+class _Logger:
+    """Selects the library's defaults before it logs, because unconfigured structlog prints every level to stdout."""
+
+    def __init__(self, logger: Any) -> None:
+        self._logger = logger
+
+    def __getattr__(self, name: str) -> Any:
+        if name.startswith("_"):
+            raise AttributeError(name)
+        log_as_a_library()
+        return getattr(self._logger, name)
+
+
+def get_logger(name: str, *, level: int | None = None) -> Any:
+    """Return a structlog logger. name: "meshnode", or one below it. level: overrides that of `configure_logs`."""
+    wrapper = None if level is None else structlog.make_filtering_bound_logger(level)
+    return _Logger(structlog.wrap_logger(None, wrapper_class=wrapper, logger_factory_args=(name,)))
 
 
 def configure_logs(level: str, *, form: LogFormat = "auto", stream: TextIO | None = None, keep: bool = False) -> None:
@@ -90,8 +111,10 @@ def _remove_console_handlers(root: logging.Logger) -> None:
             logger.propagate = True
 
 
-def _is_readable(form: LogFormat, out: TextIO) -> bool:
-    return form == "text" or (form == "auto" and out.isatty())
+def _resolved(form: LogFormat, out: TextIO) -> LogFormat:
+    if form != "auto":
+        return form
+    return "text" if out.isatty() else "json"
 
 
 def _is_console_handler(handler: logging.Handler) -> bool:
@@ -107,7 +130,18 @@ def _is_console_handler(handler: logging.Handler) -> bool:
 def _set_up_structlog(setup: _Setup) -> None:
     level, form, stream = setup
     out: TextIO = stream or sys.stderr or open(os.devnull, "w")  # noqa: SIM115 - open until the process exits
-    is_text = _is_readable(form, out)
+    structlog.configure(
+        processors=_processors(_resolved(form, out), out),
+        wrapper_class=structlog.make_filtering_bound_logger(logging.getLevelNamesMapping()[level.upper()]),
+        logger_factory=structlog.WriteLoggerFactory(out),
+        cache_logger_on_first_use=False,
+    )
+
+
+def _processors(form: LogFormat, out: TextIO) -> list[structlog.typing.Processor]:
+    if form == "plain":
+        return [_as_plain_line]
+    is_text = form == "text"
     render: list[Any] = (
         [
             _as_text,
@@ -116,19 +150,14 @@ def _set_up_structlog(setup: _Setup) -> None:
         if is_text
         else [structlog.processors.format_exc_info, structlog.processors.JSONRenderer(default=str)]
     )
-    structlog.configure(
-        processors=[
-            structlog.contextvars.merge_contextvars,
-            add_log_context,
-            structlog.processors.add_log_level,
-            structlog.processors.TimeStamper(fmt="%H:%M:%S" if is_text else "iso", utc=not is_text),
-            Redacted(),
-            *render,
-        ],
-        wrapper_class=structlog.make_filtering_bound_logger(logging.getLevelNamesMapping()[level.upper()]),
-        logger_factory=structlog.WriteLoggerFactory(out),
-        cache_logger_on_first_use=False,
-    )
+    return [
+        structlog.contextvars.merge_contextvars,
+        add_log_context,
+        structlog.processors.add_log_level,
+        structlog.processors.TimeStamper(fmt="%H:%M:%S" if is_text else "iso", utc=not is_text),
+        Redacted(),
+        *render,
+    ]
 
 
 def _as_text(logger: Any, method: str, event: MutableMapping[str, Any]) -> MutableMapping[str, Any]:
@@ -142,10 +171,27 @@ def _as_text(logger: Any, method: str, event: MutableMapping[str, Any]) -> Mutab
     return event
 
 
-def _as_key_values(logger: Any, method: str, event: MutableMapping[str, Any]) -> str:
-    """Render a record on one line, followed by its traceback. That is indented, so it cannot forge other records."""
-    traceback = [f"  {visible(line)}" for line in str(event.pop("exception", "")).splitlines()]
-    return "\n".join([structlog.processors.KeyValueRenderer(key_order=["event"])(logger, method, event), *traceback])
+def _as_message(event: MutableMapping[str, Any], field_format: str) -> str:
+    """Redact a record, and render it as "text (field, …)". A traceback is indented, so it forges no record."""
+    event = Redacted()(None, "", event)
+    event.pop("exc_info", None)
+    traceback = [f"  {line}" for line in str(event.pop("exception", "")).splitlines()]
+    text = str(event.pop("event", ""))
+    fields = ", ".join(field_format.format(name, value) for name, value in event.items() if value is not None)
+    return "\n".join(map(visible, [f"{text} ({fields})" if fields else text, *traceback]))
+
+
+def _as_plain_line(logger: Any, method: str, event: MutableMapping[str, Any]) -> str:
+    del logger
+    return f"{'error' if method == 'exception' else method}: {_as_message(event, '{}: {}')}"
+
+
+def _for_logging(logger: logging.Logger, method: str, event: MutableMapping[str, Any]) -> str:
+    """Render a record for the program's handlers. Without any, `logging` prints the bare message to stderr."""
+    if not logger.hasHandlers():
+        return _as_plain_line(logger, method, event)
+    event = structlog.contextvars.merge_contextvars(logger, method, event)
+    return _as_message(add_log_context(logger, method, event), "{}={!r}")
 
 
 def log_as_a_library() -> None:
@@ -157,13 +203,7 @@ def log_as_a_library() -> None:
     if structlog.is_configured():
         return
     theirs = structlog.get_config()
-    ours: list[structlog.typing.Processor] = [
-        structlog.stdlib.filter_by_level,
-        structlog.contextvars.merge_contextvars,
-        add_log_context,
-        Redacted(),
-        _as_key_values,
-    ]
+    ours: list[structlog.typing.Processor] = [structlog.stdlib.filter_by_level, _for_logging]
     to_logging = structlog.stdlib.LoggerFactory()
 
     def make(*names: Any) -> Any:
@@ -208,7 +248,7 @@ def register_node_context(where: LogContextProvider) -> Callable[[], None]:
     """Use a node's fields as the default while it is the only node in the process. Returns an unregister function."""
     _in_this_process.append(where)
     if _setup is not None:
-        form = "text" if _is_readable(_setup.form, _setup.stream or sys.stderr) else "json"
+        form = _resolved(_setup.form, _setup.stream or sys.stderr)
         export_log_setup(LogSetup(_setup.level, form, str(where(None).get("node", ""))))
     return lambda: _in_this_process.remove(where)
 

@@ -151,9 +151,6 @@ def sanitized(text: str) -> str:
 @lru_cache(maxsize=256)
 def log_once(text: str) -> None:
     """Log a warning once per process, for work that may be repeated many times, such as a single call."""
-    import structlog  # most workers and commands never need it
+    from meshnode.core.logs import get_logger  # most workers and commands never need it
 
-    from meshnode.core.logs import log_as_a_library
-
-    log_as_a_library()  # in a script without a mesh, structlog would write to stdout
-    structlog.get_logger("meshnode.evaluation").warning(text)
+    get_logger("meshnode.evaluation").warning(text)

@@ -11,11 +11,11 @@ from collections.abc import Callable
 from typing import IO, Generic, TypeVar
 
 import msgspec
-import structlog
 
+from meshnode.core.logs import get_logger
 from meshnode.errors import MeshError, StorageError
 
-log = structlog.get_logger("meshnode.storage")
+log = get_logger("meshnode.storage")
 
 T = TypeVar("T")
 

@@ -16,12 +16,11 @@ from collections.abc import Callable
 from typing import Literal, TypeAlias
 from weakref import WeakSet
 
-import structlog
-
+from meshnode.core.logs import get_logger
 from meshnode.core.runtime.lifetime import Lifetime
 from meshnode.errors import Closed, NoLeader
 
-log = structlog.get_logger("meshnode.state")
+log = get_logger("meshnode.state")
 
 Level: TypeAlias = Literal["unknown", "stale", "current"]
 

@@ -10,12 +10,12 @@ from types import MappingProxyType
 from typing import Any, Unpack
 
 import msgspec
-import structlog
 
 from consensus.machines.runs import ACTIVE, UNFINISHED, Action, ControlRun, EndRetry, RunRecord, Status
 from meshnode.cluster.security.keyring import KeyRing
 from meshnode.core.audit import current_actor, current_user
 from meshnode.core.host.setup_advice import set_price
+from meshnode.core.logs import get_logger
 from meshnode.core.run_warnings import RunWarnings
 from meshnode.core.text.json_text import from_json
 from meshnode.detached.budget import apply_budget
@@ -60,7 +60,7 @@ from meshnode.storage.copies import Delta, Section
 from meshnode.storage.runs import LAST, Finished, user_in
 from meshnode.storage.trial_rows import TrialRows, best_trial
 
-log = structlog.get_logger("meshnode.detached")
+log = get_logger("meshnode.detached")
 
 WAIT_S = 0.05  # between requests to an owner that is stopping a run
 READ_S = 10.0

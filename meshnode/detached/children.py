@@ -13,9 +13,9 @@ from contextlib import aclosing, suppress
 from typing import NamedTuple
 
 import msgspec
-import structlog
 
 from consensus.machines.runs import UNFINISHED, Action, ControlRun, RunRecord, sweep_of
+from meshnode.core.logs import get_logger
 from meshnode.detached.messages import ExchangeDecision, PauseAtBudget
 from meshnode.detached.repointed_models import has_repointed_model
 from meshnode.detached.run_traits import RunTraits
@@ -23,7 +23,7 @@ from meshnode.errors import InvalidInput, MeshError
 from meshnode.mesh import Mesh
 from meshnode.models.limits.run_budget import NESTED_LEVEL, account_of_run
 
-log = structlog.get_logger("meshnode.detached")
+log = get_logger("meshnode.detached")
 
 #: In a job that resumes from kept files, the Unix time of the newest one.
 CHECKPOINT_VARIABLE = "_MESHNODE_CHECKPOINT_AT"

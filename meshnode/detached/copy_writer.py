@@ -16,10 +16,10 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
 
-import structlog
 from msgspec.structs import replace
 
 from consensus.machines.runs import ClaimRun, Command, Copy, RunRecord, SetCopies
+from meshnode.core.logs import get_logger
 from meshnode.detached.local_store import LocalStore
 from meshnode.detached.messages import LiveProgress, WriteCopy
 from meshnode.detached.placement import Placement
@@ -29,7 +29,7 @@ from meshnode.errors import InvalidInput, MeshError, NoLeader, OutcomeUnknown, S
 from meshnode.mesh import Mesh
 from meshnode.storage.copies import Delta, Section, fence_of
 
-log = structlog.get_logger("meshnode.detached")
+log = get_logger("meshnode.detached")
 
 WRITE_S = 10.0
 FENCE_S = 3.0  # short, because after a takeover the mirror is usually the dead owner

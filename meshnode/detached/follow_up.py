@@ -11,10 +11,9 @@ import time
 from contextlib import suppress
 from typing import Any, ClassVar
 
-import structlog
-
 from consensus.machines.runs import ACTIVE, ControlRun, RunRecord
 from meshnode.core.fan_out import alive_peers, request_all
+from meshnode.core.logs import get_logger
 from meshnode.detached.local_store import LocalStore
 from meshnode.detached.notifications import WEBHOOK_PART, deliver, message_of
 from meshnode.detached.ownership import RunOwnership
@@ -25,7 +24,7 @@ from meshnode.evaluation.spending import spent_on
 from meshnode.mesh import Caller, Mesh, Request
 from meshnode.models.limits.budget_refusals import has_room
 
-log = structlog.get_logger("meshnode.detached")
+log = get_logger("meshnode.detached")
 
 CHECK_S = 1.0
 RESUME_S = 3.0

@@ -11,9 +11,9 @@ from operator import methodcaller
 from pathlib import Path
 from typing import TYPE_CHECKING, TypeVar
 
-import structlog
 from msgspec.structs import replace
 
+from meshnode.core.logs import get_logger
 from meshnode.errors import Closed, ConfigError, StorageError
 from meshnode.storage import default_url
 from meshnode.storage.chunking import DamagedValue
@@ -23,7 +23,7 @@ from meshnode.storage.runs import REUSED_ROWS
 if TYPE_CHECKING:
     from meshnode.storage.sql_copies import SqlCopies
 
-log = structlog.get_logger("meshnode.detached")
+log = get_logger("meshnode.detached")
 
 T = TypeVar("T")
 

@@ -11,9 +11,8 @@ import time
 from typing import Any
 from urllib.parse import urlsplit
 
-import structlog
-
 from meshnode.core.backoff import backoff_delay
+from meshnode.core.logs import get_logger
 from meshnode.core.text.counts import counted
 from meshnode.core.text.json_text import to_json
 from meshnode.core.text.money import dollars_spent, plus_unconfirmed
@@ -23,7 +22,7 @@ from meshnode.evaluation.options import NO_METRIC
 from meshnode.models.http_client.pool import HttpConnectionPool
 from meshnode.storage.copies import Part
 
-log = structlog.get_logger("meshnode.detached")
+log = get_logger("meshnode.detached")
 
 WEBHOOK_PART = -1000
 MAX_URL_CHARACTERS = 2048

@@ -11,13 +11,13 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Literal, TypeAlias
 
-import structlog
 from msgspec.structs import replace
 
 from channels.rng import chance
 from channels.text import readable
 from consensus.machines.runs import ACTIVE, ClaimRun, Copy, ReportRun, RunRecord
 from meshnode.core.fan_out import request_all
+from meshnode.core.logs import get_logger
 from meshnode.core.text.redaction import hide_in_text
 from meshnode.detached.children import pause_job
 from meshnode.detached.copy_writer import CopyWriter
@@ -53,7 +53,7 @@ from meshnode.models.limits.run_budget import account_of_run, jobs_stopped_by
 from meshnode.programs.tasks.run_context import run_context
 from meshnode.storage.copies import Delta, fence_of
 
-log = structlog.get_logger("meshnode.detached")
+log = get_logger("meshnode.detached")
 
 TICK_S = 0.5
 TAKEOVER_S = 5.0  # how long an owner may be silent

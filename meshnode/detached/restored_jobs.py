@@ -5,17 +5,16 @@ A restore lists only the backup's copy of each run. Other nodes keep their later
 
 from __future__ import annotations
 
-import structlog
-
 from consensus.machines.runs import RunRecord
 from meshnode.core.fan_out import alive_peers, request_all
+from meshnode.core.logs import get_logger
 from meshnode.detached.copy_writer import CopyWriter
 from meshnode.detached.messages import ReadCopy
 from meshnode.errors import MeshError, MeshTimeout, Unreachable
 from meshnode.mesh import Mesh
 from meshnode.storage.copies import RUN_EPOCH_GAP, Delta
 
-log = structlog.get_logger("meshnode.detached")
+log = get_logger("meshnode.detached")
 
 READ_S = 10.0
 

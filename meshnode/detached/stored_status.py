@@ -7,11 +7,11 @@ import time
 from collections.abc import Callable, Sequence
 
 import msgspec
-import structlog
 from msgspec.structs import replace
 
 from consensus.machines.runs import RunRecord
 from meshnode.core.decode_errors import UNDECODABLE
+from meshnode.core.logs import get_logger
 from meshnode.core.text.json_text import from_json, to_json
 from meshnode.detached.copy_writer import CopyWriter
 from meshnode.detached.local_store import LocalStore
@@ -21,7 +21,7 @@ from meshnode.errors import MeshError
 from meshnode.models.limits.budget_refusals import BudgetRefusal
 from meshnode.storage.copies import Delta, Part
 
-log = structlog.get_logger("meshnode.detached")
+log = get_logger("meshnode.detached")
 
 STATUS_PART = -999
 WATCH_S = 0.5

@@ -9,13 +9,13 @@ from copy import copy as shallow_copy
 from functools import partial
 from typing import Any
 
-import structlog
 from msgspec import to_builtins
 from msgspec.structs import replace
 
 from consensus.machines.runs import ControlRun, Copy, CreateChildRun, CreateRun, CreateSweepMember, RunSpec, sweep_of
 from meshnode.cluster.security.keyring import KeyRing
 from meshnode.core.fan_out import alive_peers, request_all
+from meshnode.core.logs import get_logger
 from meshnode.core.run_warnings import WARNINGS, collect_warnings, current_warnings
 from meshnode.detached import inputs
 from meshnode.detached.children import Parent, find_parent
@@ -46,7 +46,7 @@ from meshnode.storage.growth_limit import FULL
 from meshnode.storage.runs import MESH, NAME, Checkpoint, Run, new_run, storable
 from meshnode.workers.deploy.pinning import deployed_code
 
-log = structlog.get_logger("meshnode.detached")
+log = get_logger("meshnode.detached")
 
 ABORT_S = 10.0
 

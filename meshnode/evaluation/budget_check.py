@@ -7,8 +7,7 @@ import contextlib
 from collections.abc import AsyncIterator, Mapping
 from typing import Any
 
-import structlog
-
+from meshnode.core.logs import get_logger
 from meshnode.core.run_warnings import warn
 from meshnode.core.serialization import pack, unpack
 from meshnode.errors import MeshError
@@ -18,7 +17,7 @@ from meshnode.mesh import Mesh
 from meshnode.programs.tasks.observation import TaskOptions
 from meshnode.programs.tasks.run_context import current_run
 
-log = structlog.get_logger("meshnode.evaluation")
+log = get_logger("meshnode.evaluation")
 
 BUDGET_CHECKED = "budget_checked"  # the setting of a detached run that was submitted with a budget
 TIMEOUT_S = 30.0  # includes building the program, which the run then reuses

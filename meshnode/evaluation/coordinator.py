@@ -20,11 +20,11 @@ from typing import Any, TypeAlias, Unpack
 from uuid import uuid4
 
 import msgspec
-import structlog
 from msgspec.structs import replace as replace_in
 
 from meshnode.core.decode_errors import UNDECODABLE
 from meshnode.core.legacy_errors import reason_of
+from meshnode.core.logs import get_logger
 from meshnode.core.run_warnings import collect_warnings, warn, warn_of_outcome
 from meshnode.core.serialization import pack, unpack
 from meshnode.core.task_context import TaskContext
@@ -66,7 +66,7 @@ from meshnode.programs.tasks.run_context import current_run
 from meshnode.recovery import Reason
 from meshnode.storage.runs import NAME
 
-log = structlog.get_logger("meshnode.evaluation")
+log = get_logger("meshnode.evaluation")
 
 #: Runs a task on this process's workers; see `RunTask` for errors.
 Local: TypeAlias = Callable[[RunTask], Awaitable[TaskReply]]

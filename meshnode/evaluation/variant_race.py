@@ -7,9 +7,9 @@ from contextlib import AsyncExitStack, aclosing
 from uuid import uuid4
 
 import msgspec
-import structlog
 from msgspec.structs import asdict, replace
 
+from meshnode.core.logs import get_logger
 from meshnode.core.run_warnings import RunWarnings, active_warnings
 from meshnode.errors import InvalidInput
 from meshnode.evaluation.batched import BatchedEvaluation
@@ -25,7 +25,7 @@ from meshnode.evaluation.run_writer import open_run
 from meshnode.mesh import Mesh
 from meshnode.models.limits.run_budget import within_budget
 
-log = structlog.get_logger("meshnode.evaluation")
+log = get_logger("meshnode.evaluation")
 
 
 class RaceProgress(msgspec.Struct, frozen=True):

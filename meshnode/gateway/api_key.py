@@ -12,17 +12,16 @@ import secrets
 import time
 from pathlib import Path
 
-import structlog
-
 from meshnode.core.audit import Actor, acting_as, audit
 from meshnode.core.host.atomic_files import write_atomic
 from meshnode.core.host.node_registry import SHARED_KEY_OFF, read_shared_key
 from meshnode.core.host.setup_advice import start_with
 from meshnode.core.host.user_directories import state_dir
+from meshnode.core.logs import get_logger
 from meshnode.core.text.redaction import register_secret
 from meshnode.errors import ConfigError
 
-log = structlog.get_logger("meshnode.gateway")
+log = get_logger("meshnode.gateway")
 
 REREAD_INTERVAL_S = 0.5
 

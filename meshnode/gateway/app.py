@@ -15,11 +15,11 @@ from typing import Any, Protocol
 from urllib.parse import quote, unquote
 
 import msgspec
-import structlog
 from starlette.types import Receive, Scope, Send
 
 from meshnode.core.config.vendors import WILDCARDS
 from meshnode.core.decode_errors import UNDECODABLE
+from meshnode.core.logs import get_logger
 from meshnode.errors import Closed, InvalidInput, MeshError, RemoteError
 from meshnode.gateway.authentication import CredentialError, GatewayKeys, KeyHolder
 from meshnode.gateway.error_formats import Refused, Vendor, as_events, error_body, error_event, status_of
@@ -56,7 +56,7 @@ _NO_RETRY = (b"x-should-retry", b"false")
 _UNBUFFERED = (b"x-accel-buffering", b"no")
 _EVENTS = (b"content-type", b"text/event-stream; charset=utf-8")
 
-log = structlog.get_logger("meshnode.gateway")
+log = get_logger("meshnode.gateway")
 
 
 class Offer(Protocol):

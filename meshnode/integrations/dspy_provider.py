@@ -193,9 +193,9 @@ def register(reach: GatewayAddress) -> None:
         from dspy.lm15 import AccessPolicy, OpenAIChatCompat, ProviderDefinition, register_provider
     except ImportError:
         # Importing an older DSPy must not fail.
-        import structlog  # rarely needed, and each worker process loads this file
+        from meshnode.core.logs import get_logger  # rarely needed, and each worker process loads this file
 
-        log = structlog.get_logger("meshnode.dspy")
+        log = get_logger("meshnode.dspy")
         log.info("mesh/NAME models need DSPy 3.4 or newer")
         return
 

@@ -15,7 +15,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Unpack
 
 import msgspec
-import structlog
 
 from channels.text import readable
 from consensus.machines.runs import SWEEP_ID, Copy, RunRecord, RunSpec, member_id, sweep_of
@@ -23,6 +22,7 @@ from meshnode.cluster.security.keyfile import KeyFile, make_key
 from meshnode.cluster.security.keyring import KeyRing
 from meshnode.core.audit import audit, current_user
 from meshnode.core.cleanup import uninterrupted
+from meshnode.core.logs import get_logger
 from meshnode.core.run_warnings import collect_warnings, current_warnings, listen_for_warnings, warn
 from meshnode.detached.api import DetachedRuns, RunHandle
 from meshnode.detached.children import Parent
@@ -70,7 +70,7 @@ from meshnode.storage.runs import LAST, NAME, Run, new_run, new_run_id, resolve_
 if TYPE_CHECKING:  # a node should not load its certificate library
     from meshnode.jobs.proxy.server import VendorProxy
 
-log = structlog.get_logger("meshnode.jobs")
+log = get_logger("meshnode.jobs")
 
 RESTART_S = 5.0
 

@@ -14,11 +14,11 @@ from pathlib import Path
 from typing import Any, ClassVar
 
 import msgspec
-import structlog
 
 from consensus.machines.runs import ACTIVE, Copy, RunRecord
 from meshnode.core.fan_out import request_all
 from meshnode.core.host.setup_advice import start_with
+from meshnode.core.logs import get_logger
 from meshnode.detached.copy_writer import CopyWriter
 from meshnode.detached.messages import LiveProgress, PollOwner
 from meshnode.detached.placement import Placement, can_run_code
@@ -32,7 +32,7 @@ from meshnode.jobs.replay.shared_attempt import SharedAttempt, serve_attempts
 from meshnode.mesh import Member, Mesh, Request
 from meshnode.state.replication.steadiness import STEADY, rank
 
-log = structlog.get_logger("meshnode.jobs")
+log = get_logger("meshnode.jobs")
 
 POLL_S = 0.5
 REQUEST_S = 2.0

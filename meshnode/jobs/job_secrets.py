@@ -6,10 +6,10 @@ import asyncio
 from collections.abc import Mapping
 
 import msgspec
-import structlog
 
 from consensus.machines.runs import UNFINISHED
 from meshnode.cluster.security.keyring import KeyRing
+from meshnode.core.logs import get_logger
 from meshnode.detached.local_store import LocalStore
 from meshnode.errors import InvalidInput, MeshError
 from meshnode.jobs.parts import KIND, SECRETS
@@ -17,7 +17,7 @@ from meshnode.mesh import Mesh
 from meshnode.shipping.sealing import decrypt, encrypt
 from meshnode.storage.copies import Part
 
-log = structlog.get_logger("meshnode.jobs")
+log = get_logger("meshnode.jobs")
 
 SWEEP_S = 1.0
 

@@ -5,9 +5,8 @@ from __future__ import annotations
 import asyncio
 from functools import partial
 
-import structlog
-
 from consensus.machines.runs import ACTIVE, RunRecords
+from meshnode.core.logs import get_logger
 from meshnode.detached.api import DetachedRuns
 from meshnode.detached.copy_writer import CopyWriter
 from meshnode.errors import MeshError
@@ -19,7 +18,7 @@ from meshnode.jobs.unstored import UnstoredFolders
 from meshnode.jobs.workspace import Workspace
 from meshnode.mesh import Mesh
 
-log = structlog.get_logger("meshnode.jobs")
+log = get_logger("meshnode.jobs")
 
 POLL_S = 0.2
 SWEEP_S = 2.0

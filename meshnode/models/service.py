@@ -18,12 +18,12 @@ from itertools import chain
 from typing import TYPE_CHECKING, Any
 
 import msgspec
-import structlog
 
 from consensus.machines.ledger import NANO, NONE, Rules
 from consensus.machines.runs import ACTIVE
 from meshnode.core.config.models import ModelConfigSource, ModelSettings, limits_of, settings_of
 from meshnode.core.fan_out import alive_peers, request_all
+from meshnode.core.logs import get_logger
 from meshnode.core.runtime.lifetime import Lifetime
 from meshnode.core.tracing import SpanRecorder
 from meshnode.errors import ConfigError, MeshError, MeshTimeout, UnknownMethod, Unreachable
@@ -88,7 +88,7 @@ if TYPE_CHECKING:
     from meshnode.models.middleware.single_flight import Cache
     from meshnode.models.python_api import ChatResponse, Messages
 
-log = structlog.get_logger("meshnode.models")
+log = get_logger("meshnode.models")
 
 UPSTREAM_RETRY_S = 0.5
 ANNOUNCE_TIMEOUT_S = 2.0

@@ -16,11 +16,11 @@ from typing import Any, Unpack
 from uuid import uuid4
 
 import msgspec
-import structlog
 from msgspec.structs import replace
 
 from meshnode.core.cleanup import uninterrupted
 from meshnode.core.legacy_errors import reason_of, run_of
+from meshnode.core.logs import get_logger
 from meshnode.core.run_warnings import collect_warnings, current_warnings, warn, warn_of_outcome
 from meshnode.errors import AppError, BudgetUsedUp, InvalidInput, MeshError
 from meshnode.evaluation.batched import BatchedEvaluation
@@ -88,7 +88,7 @@ from meshnode.programs.tasks.run_context import current_run, run_context
 from meshnode.recovery import Reason, Severity, category_of_name
 from meshnode.storage.trial_rows import TEST_TRIALS
 
-log = structlog.get_logger("meshnode.optimization")
+log = get_logger("meshnode.optimization")
 
 HOPELESS_TRIALS = 5  # the search ends if no example has succeeded in this many trials
 REPORT_EVERY_S = 0.5  # while trials run

@@ -11,7 +11,6 @@ import socket
 from collections.abc import Iterable
 from typing import Any
 
-import structlog
 from starlette.applications import Starlette
 from starlette.exceptions import HTTPException
 from starlette.middleware import Middleware
@@ -20,6 +19,7 @@ from starlette.responses import Response
 from starlette.routing import Route
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
+from meshnode.core.logs import get_logger
 from meshnode.errors import MeshError, OutcomeUnknown, Overloaded
 from meshnode.gateway.authentication import GatewayKeys
 from meshnode.gateway.http.capacity import RequestLimiter, capacity
@@ -80,7 +80,7 @@ _RESOURCES = (
     variables,
 )
 
-log = structlog.get_logger("meshnode.http")
+log = get_logger("meshnode.http")
 
 
 def build(

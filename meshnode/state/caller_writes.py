@@ -8,12 +8,11 @@ from __future__ import annotations
 
 from contextlib import suppress
 
-import structlog
-
+from meshnode.core.logs import get_logger
 from meshnode.errors import NoLeader
 from meshnode.mesh import State
 
-log = structlog.get_logger("meshnode.state")
+log = get_logger("meshnode.state")
 
 #: How long a call waits for its caller's writes, which may never arrive during a partition.
 REACH_S = 2.0

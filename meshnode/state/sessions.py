@@ -33,7 +33,6 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, SupportsFloat
 from weakref import WeakValueDictionary
 
-import structlog
 from msgspec.structs import replace
 
 from consensus.machines import formats
@@ -43,6 +42,7 @@ from consensus.machines.sessions import Sessions as SessionTable
 from consensus.machines.variables import Command, Register, Unregister, Written, fenced
 from meshnode.core.cleanup import uninterrupted
 from meshnode.core.lease_clock import lease_clock as _clock
+from meshnode.core.logs import get_logger
 from meshnode.core.serialization import pack
 from meshnode.core.task_context import current_session
 from meshnode.errors import Closed, InvalidInput, MeshError, NoLeader, OutcomeUnknown, SessionEnded
@@ -54,7 +54,7 @@ from meshnode.state.variables import OWN_WRITES_S, WRITE_TIMEOUT_S, Variables
 if TYPE_CHECKING:
     from meshnode.state.variable_declarations import Variable
 
-log = structlog.get_logger("meshnode.sessions")
+log = get_logger("meshnode.sessions")
 
 RENEWALS_PER_TTL = 3.0  # renewals per TTL
 STOP_S = 2.0

@@ -30,11 +30,10 @@ from collections.abc import Awaitable, Callable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any, TypeVar
 from weakref import ref
 
-import structlog
-
 from consensus.machines.composite import Result
 from consensus.machines.values import Declaration
 from consensus.machines.variables import Command, Compare, Compared, Register, Set, Unregister, Written
+from meshnode.core.logs import get_logger
 from meshnode.core.time_slice import TimeSlice
 from meshnode.errors import AppError, ConfigError, InvalidInput, MeshError, NameTaken, NoLeader
 from meshnode.mesh import Consistency, Member, State
@@ -49,7 +48,7 @@ if TYPE_CHECKING:
     from meshnode.core.state_freshness import Level
     from meshnode.state.variable_declarations import Variable
 
-log = structlog.get_logger("meshnode.variables")
+log = get_logger("meshnode.variables")
 
 T = TypeVar("T")
 _MISSING: Any = object()

@@ -10,16 +10,15 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
-import structlog
-
 from meshnode.core.host import failed_writes
+from meshnode.core.logs import get_logger
 from meshnode.core.text.redaction import hide_in_text
 from meshnode.errors import InvalidInput, MeshError, StorageError
 from meshnode.storage import default_url, open_runs
 from meshnode.storage.pruning import prune_autosaved
 from meshnode.storage.runs import Finished, Run, Runs, RunWriter, State, new_run
 
-log = structlog.get_logger("meshnode.storage")
+log = get_logger("meshnode.storage")
 
 MAX_BUFFERED_BYTES = 64 << 20  # for all runs of a node together
 _WRITE_BYTES = 2048  # estimated memory of a buffered write, without its payload

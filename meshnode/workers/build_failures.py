@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import structlog
-
+from meshnode.core.logs import get_logger
 from meshnode.workers.protocol import Task
 
-log = structlog.get_logger("meshnode.workers")
+log = get_logger("meshnode.workers")
 
 
 class BuildFailures(dict[str, str]):

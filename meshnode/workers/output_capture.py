@@ -46,7 +46,7 @@ class WorkerOutput:
 
         assert self._log is not None
         node = {"node": self._log.node}
-        logs.configure_logs(self._log.level, form="text" if self._log.form == "text" else "json", keep=True)
+        logs.configure_logs(self._log.level, form=self._log.form, keep=True)
         logs.register_node_context(lambda _: {**node, **log_context.get()})
 
 

@@ -22,13 +22,13 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-import structlog
 import zmq
 
 from channels import forks
 from channels.socket import LoopSocket
 from meshnode.core.decode_errors import UNDECODABLE
 from meshnode.core.host.socket_directories import socket_creation_error, socket_directory
+from meshnode.core.logs import get_logger
 from meshnode.core.text.redaction import registered_secrets
 from meshnode.programs.app import App
 from meshnode.workers import process_tree
@@ -37,7 +37,7 @@ from meshnode.workers.orphan_cleanup import OrphanReaper
 from meshnode.workers.process_stats import WorkerProcessStats, read_process_stats
 from meshnode.workers.protocol import FILES_VARIABLE, Begin, FromWorker, Hello, ToWorker, decode_from_worker, encode
 
-log = structlog.get_logger("meshnode.workers")
+log = get_logger("meshnode.workers")
 
 _ROOT = Path(__file__).parent.parent.parent
 _STDERR = 2

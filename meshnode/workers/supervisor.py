@@ -16,9 +16,8 @@ import asyncio
 from collections.abc import Callable, Iterable
 from typing import Protocol
 
-import structlog
-
 from meshnode.core.backoff import backoff_delay
+from meshnode.core.logs import get_logger
 from meshnode.errors import AppError, MeshError
 from meshnode.recovery import Reason
 from meshnode.workers.hosts import Host
@@ -27,7 +26,7 @@ from meshnode.workers.process_stats import free_bytes
 from meshnode.workers.protocol import Ping, Ready, Stop
 from meshnode.workers.supervised_worker import SupervisedWorker, WorkerPosition
 
-log = structlog.get_logger("meshnode.workers")
+log = get_logger("meshnode.workers")
 
 PING_S = 1.0
 CRASH_LOOP = 5

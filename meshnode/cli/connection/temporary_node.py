@@ -18,7 +18,7 @@ from meshnode.core.config.node import Config
 from meshnode.core.host.directory_lock import refuse_if_in_use
 from meshnode.core.host.join_settings import settings_for_seeds
 from meshnode.core.host.node_registry import LocalNode
-from meshnode.core.logs import LogFormat, configure_logs
+from meshnode.core.logs import configure_logs
 from meshnode.core.run_warnings import listen_for_warnings
 from meshnode.core.runtime.event_loop import run
 from meshnode.errors import ConfigError, DirectoryInUse
@@ -73,7 +73,7 @@ def _is_usable(data_dir: Path) -> bool:
     return os.access(next(filter(os.path.exists, (data_dir, *data_dir.absolute().parents))), os.W_OK)
 
 
-def run_on_temporary_node(config: Config, work: Callable[[Node], Awaitable[T]], *, log_format: LogFormat = "auto") -> T:
+def run_on_temporary_node(config: Config, work: Callable[[Node], Awaitable[T]]) -> T:
     """Start a node, run `work` on its event loop in this thread, and stop it."""
 
     async def main() -> T:
@@ -81,7 +81,7 @@ def run_on_temporary_node(config: Config, work: Callable[[Node], Awaitable[T]], 
             with listen_for_warnings(print_warning, input_warnings()):
                 return await work(node)
 
-    configure_logs(config.log_level, form=log_format)
+    configure_logs(config.log_level, form="plain")
     return run(main())
 
 
@@ -99,7 +99,7 @@ def serve_temporary_node(config: Config) -> Iterator[LocalNode]:
                 ready["http"], node.token, model_key=model_key, tls=bool(fingerprint), tls_fingerprint=fingerprint
             )
 
-    configure_logs(config.log_level)
+    configure_logs(config.log_level, form="plain")
     client = Client(config)
     with client:
         yield client.endpoint()

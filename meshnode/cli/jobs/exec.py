@@ -79,7 +79,7 @@ def exec_command(words: tuple[str, ...], proxy: bool, node: MeshConnection, **op
 
     config = node.optional_mesh_config(use_local_nodes=True)
     try:
-        result, spent, error = run_on_temporary_node(config, execute, log_format="text")
+        result, spent, error = run_on_temporary_node(config, execute)
     except (JoinError, NoLeader, Unreachable) as problem:
         if command.has_started or not config.seeds:
             raise

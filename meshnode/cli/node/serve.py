@@ -11,8 +11,6 @@ import time
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-import structlog
-
 from channels.errors import AddressInUse
 from meshnode.cli.common.output import print_status
 from meshnode.cli.node.startup_hints import port_conflict_hint, reject_http_seeds, startup_warnings
@@ -22,7 +20,7 @@ from meshnode.core.host.disk_reserve import room_bytes
 from meshnode.core.host.node_registry import registered, running
 from meshnode.core.host.ready_file import clear_ready_file, write_ready_file
 from meshnode.core.host.safe_stdout import SafeTextStream
-from meshnode.core.logs import configure_logs
+from meshnode.core.logs import configure_logs, get_logger
 from meshnode.core.runtime.event_loop import run
 from meshnode.core.runtime.garbage_collection import tune_for_serving
 from meshnode.errors import ConfigError, MeshError, StorageFull
@@ -91,7 +89,7 @@ async def _outlast_full_disk(
         except StorageFull:
             if registration is None or config.data_dir is None or not has_served.is_set():
                 raise
-        structlog.get_logger("meshnode.start").warning("the disk is full; the node starts again once it has room")
+        get_logger("meshnode.start").warning("the disk is full; the node starts again once it has room")
         while not stop_requested.is_set():
             await _first_of(stop_requested.wait(), asyncio.sleep(RESTART_S))
             if room_bytes(config.data_dir, reserves=0) >= RESTART_BYTES:
@@ -139,9 +137,7 @@ def _schedule_forced_exit() -> None:
         time.sleep(THREADS_S)
         ours = (threading.main_thread(), threading.current_thread())
         names = [thread.name for thread in threading.enumerate() if thread not in ours and not thread.daemon]
-        structlog.get_logger("meshnode.start").warning(
-            "exiting while app threads are still running", threads=", ".join(names)
-        )
+        get_logger("meshnode.start").warning("exiting while app threads are still running", threads=", ".join(names))
         os._exit(code)
 
     threading.Thread(target=end, name="end", daemon=True).start()
@@ -193,7 +189,7 @@ def _reload_on_hangup(node: Node) -> None:
         try:
             node.reload_keys()
         except MeshError as error:
-            structlog.get_logger("meshnode.start").error("mesh keys not reloaded", error=str(error))
+            get_logger("meshnode.start").error("mesh keys not reloaded", error=str(error))
 
     asyncio.get_running_loop().add_signal_handler(signal.SIGHUP, reload)
 
@@ -210,7 +206,7 @@ def _greet(node: Node) -> None:
 
 
 def _log_startup_hints(node: Node) -> None:
-    log = structlog.get_logger("meshnode.start")
+    log = get_logger("meshnode.start")
     for hint in startup_warnings(node.mesh.me, node.mesh_id, node.members(), running()):
         log.warning(hint)
     if node.config.key_file is not None and node.config.bind == "127.0.0.1":

@@ -88,7 +88,7 @@ def at_url(location: str, flag: str) -> Iterator[CopyBackend]:
     url = location if ":" in location else read_text(path_of(location), called=flag, error=ConfigError).strip()
     if url.startswith("memory:"):
         raise ConfigError(f"{flag}: the backend {url} is lost when this command exits; use redis://HOST:6379/0")
-    configure_logs("error")  # a connection failure is reported once, at the end
+    configure_logs("error", form="plain")  # a connection failure is reported once, at the end
     with variables_at(url, timeout_s=CONNECT_TIMEOUT_S) as variables:
 
         def write(one: VariableDescription, is_changed: bool) -> None:

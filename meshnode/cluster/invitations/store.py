@@ -10,15 +10,15 @@ from pathlib import Path
 from typing import Literal, TypeAlias
 
 import msgspec
-import structlog
 from msgspec.structs import replace
 
 from meshnode.cluster.invitations.token import SECRET_BYTES
 from meshnode.core.decode_errors import UNDECODABLE
 from meshnode.core.host.atomic_files import write_atomic
+from meshnode.core.logs import get_logger
 from meshnode.errors import InvalidInput, StorageError
 
-log = structlog.get_logger("meshnode.invitations")
+log = get_logger("meshnode.invitations")
 
 FILE = "invitations.json"
 MAX_OPEN = 1000

@@ -13,16 +13,16 @@ from contextlib import suppress
 from pathlib import Path
 
 import msgspec
-import structlog
 
 from meshnode.cluster.membership.messages import IdentityHolder
 from meshnode.cluster.membership.swim import Swim
 from meshnode.core.decode_errors import UNDECODABLE
 from meshnode.core.host import failed_writes
 from meshnode.core.host.atomic_files import write_atomic
+from meshnode.core.logs import get_logger
 from meshnode.mesh import Member, MemberChange
 
-log = structlog.get_logger("meshnode.membership")
+log = get_logger("meshnode.membership")
 
 _MAX_PEERS = 256  # any one reachable peer is enough to rejoin
 _INTERVAL_S = 10.0

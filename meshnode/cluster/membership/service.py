@@ -16,7 +16,6 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
-import structlog
 
 from meshnode.cluster.membership.channel_peers import ChannelPeers, PeerRequester
 from meshnode.cluster.membership.claim_authority import ClaimAuthority
@@ -66,12 +65,13 @@ from meshnode.cluster.membership.udp_transport import Dropped, Envelope, GossipT
 from meshnode.cluster.membership.user_events import Events
 from meshnode.core.addresses import is_loopback, is_virtual
 from meshnode.core.decode_errors import UNDECODABLE
+from meshnode.core.logs import get_logger
 from meshnode.core.runtime.driver import Driver
 from meshnode.core.runtime.ticks import Ticks
 from meshnode.errors import InvalidInput, JoinError, MeshError, TooLarge, Unreachable
 from meshnode.mesh import Caller, ChannelName, Member, MemberChange, Request
 
-log = structlog.get_logger("meshnode.membership")
+log = get_logger("meshnode.membership")
 
 _EXCHANGE_S = 10.0
 _PEERS_S = 5.0  # how long a returning node tries its seeds and stored peers before continuing alone

@@ -13,14 +13,14 @@ from collections.abc import Awaitable, Callable, Iterable
 from typing import Any
 
 import msgspec
-import structlog
 
 from meshnode.cluster.membership.effects import Effect, QueryAnswered
 from meshnode.cluster.membership.messages import UserEvent
 from meshnode.cluster.membership.swim import Swim
+from meshnode.core.logs import get_logger
 from meshnode.errors import Overloaded, TooLarge
 
-log = structlog.get_logger("meshnode.membership")
+log = get_logger("meshnode.membership")
 
 EVENT_BYTES = 512  # payload of an event or query
 ANSWER_BYTES = 1000  # payload of an answer

@@ -13,8 +13,6 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
-import structlog
-
 from channels.rng import chance
 from channels.transport import CHANNEL_NAMES, ChannelName
 from meshnode.cluster.membership.join import Refused, read_answer
@@ -27,8 +25,9 @@ from meshnode.cluster.relay.server import Relay
 from meshnode.cluster.relay.uplink import MAX_CANDIDATES, Uplink
 from meshnode.core.addresses import ANY_HOST, is_loopback, is_own_ip, join_address, source_host, split_address
 from meshnode.core.backoff import backoff_delay
+from meshnode.core.logs import get_logger
 
-log = structlog.get_logger("meshnode.relay")
+log = get_logger("meshnode.relay")
 
 POLL_S = 2.0
 #: After a change the checks back off between these intervals. An isolated node stops at ISOLATED_S.

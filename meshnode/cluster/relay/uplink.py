@@ -8,8 +8,6 @@ import socket
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 
-import structlog
-
 from channels.rng import chance
 from channels.transport import ChannelName
 from channels.tunnel import splice
@@ -23,9 +21,10 @@ from meshnode.cluster.relay.routes import Route, handle_for
 from meshnode.cluster.relay.server import DIAL_BACK_TIMEOUT_S
 from meshnode.cluster.relay.session import Session
 from meshnode.core.backoff import backoff_delay
+from meshnode.core.logs import get_logger
 from meshnode.core.staggered import first_result
 
-log = structlog.get_logger("meshnode.relay")
+log = get_logger("meshnode.relay")
 
 BACKOFF_S, BACKOFF_MAX_S = 0.1, 4.0
 #: Relays that are tried per round, and the head start that each has over the next.

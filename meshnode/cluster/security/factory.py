@@ -10,17 +10,16 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-import structlog
-
 from meshnode.cluster.security.keyed_mesh import MeshSecurity
 from meshnode.core.addresses import is_loopback
+from meshnode.core.logs import get_logger
 from meshnode.core.node_identity import Identity
 from meshnode.errors import ConfigError
 
 if TYPE_CHECKING:
     from meshnode.core.config.node import Config
 
-log = structlog.get_logger("meshnode.security")
+log = get_logger("meshnode.security")
 
 
 def open_security(config: Config, identity: Identity) -> MeshSecurity | None:

@@ -8,8 +8,6 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-import structlog
-
 from channels.transport import Channels
 from meshnode.cluster.membership.messages import Revoked, encode
 from meshnode.cluster.membership.service import Membership
@@ -23,12 +21,13 @@ from meshnode.core.audit import audit
 from meshnode.core.host import failed_writes
 from meshnode.core.host.atomic_files import write_atomic
 from meshnode.core.host.setup_advice import restart
+from meshnode.core.logs import get_logger
 from meshnode.core.node_identity import REVOKED_FILE, Identity
 from meshnode.errors import ConfigError, StorageError
 
 _CERTIFICATE_CHECK_S = 60.0
 
-log = structlog.get_logger("meshnode.security")
+log = get_logger("meshnode.security")
 
 
 class MeshSecurity:

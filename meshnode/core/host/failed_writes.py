@@ -15,9 +15,9 @@ from contextvars import ContextVar
 from pathlib import Path
 from typing import NamedTuple
 
-import structlog
+from meshnode.core.logs import get_logger
 
-log = structlog.get_logger("meshnode.storage")
+log = get_logger("meshnode.storage")
 
 RETRY_S = 2.0
 MIN_FREE_BYTES = 256 * 1024  # with less, a disk counts as full

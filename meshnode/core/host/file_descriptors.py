@@ -13,9 +13,9 @@ import os
 import resource
 from typing import Any
 
-import structlog
+from meshnode.core.logs import get_logger
 
-log = structlog.get_logger("meshnode.host.descriptors")
+log = get_logger("meshnode.host.descriptors")
 
 TARGET_LIMIT = 65_536  # capped, because some programs close every possible descriptor on fork
 WARN_FRACTION = 0.8  # fraction of the limit

@@ -4,16 +4,18 @@ from __future__ import annotations
 
 import json
 import os
-from typing import NamedTuple
+from typing import Literal, NamedTuple
+
+LogFormat = Literal["auto", "json", "text", "plain"]
 
 _VARIABLE = "_MESHNODE_LOG"
 
 
 class LogSetup(NamedTuple):
-    """Log settings: the minimum level, the format ("json" or "text") and the node's name."""
+    """Log settings: the minimum level, the format (never "auto") and the node's name."""
 
     level: str
-    form: str
+    form: LogFormat
     node: str
 
 

@@ -11,7 +11,6 @@ from functools import cached_property, partial
 from typing import Any, Generic, TypeAlias, TypeVar
 
 import msgspec
-import structlog
 
 from channels.spec import REAL_TIME, TELEMETRY
 from channels.text import with_readable_text
@@ -19,8 +18,9 @@ from channels.transport import ChannelName
 from meshnode.core.decode_errors import UNDECODABLE
 from meshnode.core.live.feeds import Source
 from meshnode.core.live.protocol import LiveProtocol
+from meshnode.core.logs import get_logger
 
-log = structlog.get_logger("meshnode.live")
+log = get_logger("meshnode.live")
 
 T = TypeVar("T")
 

@@ -5,11 +5,10 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 
-import structlog
-
 from meshnode.core.backoff import backoff_delay
+from meshnode.core.logs import get_logger
 
-log = structlog.get_logger("meshnode.supervision")
+log = get_logger("meshnode.supervision")
 
 
 class Supervisor:

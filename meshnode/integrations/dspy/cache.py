@@ -22,14 +22,14 @@ from typing import Any, Literal, Protocol, TypeAlias
 
 import dspy
 import msgspec
-import structlog
 from dspy.clients import Cache
 from msgspec import UNSET, Struct, UnsetType
 
+from meshnode.core.logs import get_logger
 from meshnode.integrations.dspy import internals
 from meshnode.integrations.dspy_upstream import with_server
 
-log = structlog.get_logger("meshnode.dspy")
+log = get_logger("meshnode.dspy")
 
 VERSION = b"meshnode lm cache 1\0"
 _LM = ("dspy.clients.lm.", "dspy.clients.lm15.")

@@ -9,9 +9,9 @@ from concurrent.futures import Future
 from typing import Any
 
 import dspy
-import structlog
 
 from meshnode.core.host.setup_advice import start_with
+from meshnode.core.logs import get_logger
 from meshnode.errors import MeshError
 from meshnode.integrations.dspy import internals
 from meshnode.integrations.dspy.cache import MeshCache, share, unshare
@@ -19,7 +19,7 @@ from meshnode.mesh import Mesh
 from meshnode.models.cache.service import LmCache
 from meshnode.models.cache.worker_client import from_environment
 
-log = structlog.get_logger("meshnode.dspy")
+log = get_logger("meshnode.dspy")
 
 SLACK_S = 0.5  # for the round trip to the node's loop
 _lock = threading.Lock()

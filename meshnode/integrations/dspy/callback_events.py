@@ -12,9 +12,9 @@ from contextlib import contextmanager
 from typing import Any
 
 import dspy
-import structlog
 from dspy.utils import BaseCallback
 
+from meshnode.core.logs import get_logger
 from meshnode.core.text.redaction import current_redaction
 from meshnode.errors import MeshError
 from meshnode.integrations.dspy import failures, internals
@@ -23,7 +23,7 @@ from meshnode.integrations.dspy.lm_serialization import CONNECTION
 from meshnode.integrations.dspy.signatures import signature_as_data_lossy, signature_from_data
 from meshnode.integrations.dspy.structure import classes_of, held_models, submodules
 
-log = structlog.get_logger("meshnode.dspy")
+log = get_logger("meshnode.dspy")
 
 KINDS = ("module", "lm", "adapter_format", "adapter_parse", "tool")
 _TYPED = "~callback"  # marks a value that the codec does not know

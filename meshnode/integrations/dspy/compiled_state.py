@@ -5,8 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-import structlog
-
+from meshnode.core.logs import get_logger
 from meshnode.core.text.json_text import from_json, to_json
 from meshnode.errors import InvalidInput
 from meshnode.integrations.dspy import demos, state
@@ -17,7 +16,7 @@ from meshnode.integrations.dspy_requests import redirected
 from meshnode.programs.nearest_demos import Retrieval
 from meshnode.programs.state_validation import split_model
 
-log = structlog.get_logger("meshnode.dspy")
+log = get_logger("meshnode.dspy")
 
 
 def state_of(module: Any) -> bytes:

@@ -15,10 +15,10 @@ from typing import Any
 
 import dspy
 import msgspec
-import structlog
 from dspy.teleprompt import Teleprompter
 
 from consensus.selection.choice import Weights
+from meshnode.core.logs import get_logger
 from meshnode.core.serialization import pack
 from meshnode.errors import InvalidInput, MeshError, RemoteError
 from meshnode.evaluation import metrics
@@ -38,7 +38,7 @@ from meshnode.optimization.demos.select import Demos
 from meshnode.programs.app import App
 from meshnode.programs.tasks.run_context import run_context
 
-log = structlog.get_logger("meshnode.dspy")
+log = get_logger("meshnode.dspy")
 
 
 class DemoConsensus(Teleprompter):

@@ -7,9 +7,9 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any
 
-import structlog
 from msgspec.structs import replace
 
+from meshnode.core.logs import get_logger
 from meshnode.core.run_warnings import collect_warnings
 from meshnode.core.serialization import pack
 from meshnode.errors import MeshError
@@ -28,7 +28,7 @@ from meshnode.programs.tasks.observation import TaskObserver, TaskOptions
 from meshnode.programs.tasks.result import TaskError
 from meshnode.storage.runs import MESH, NAME
 
-log = structlog.get_logger("meshnode.dspy")
+log = get_logger("meshnode.dspy")
 
 _FAILED = TaskError("Error", "the program or the metric raised; DSPy has logged the exception")
 

@@ -15,13 +15,13 @@ from dataclasses import dataclass
 from typing import Any
 
 import dspy
-import structlog
 
 import meshnode
+from meshnode.core.logs import get_logger
 from meshnode.errors import Missing
 from meshnode.integrations.dspy_hooks import EXECUTION
 
-log = structlog.get_logger("meshnode.dspy")
+log = get_logger("meshnode.dspy")
 
 
 @dataclass(frozen=True)

@@ -23,9 +23,9 @@ from functools import partial
 from typing import Any, TypeVar
 
 import dspy
-import structlog
 
 from meshnode.core.legacy_errors import names_bad_prediction
+from meshnode.core.logs import get_logger
 from meshnode.core.run_warnings import active_warnings
 from meshnode.core.serialization import pack, unpack
 from meshnode.core.task_context import SESSION_SETTING, current_session
@@ -59,7 +59,7 @@ from meshnode.programs.local_timeout import await_in_time, run_in_time
 from meshnode.programs.script_state import Snapshot, snapshot
 from meshnode.recovery import Reason
 
-log = structlog.get_logger("meshnode.dspy")
+log = get_logger("meshnode.dspy")
 T = TypeVar("T")
 
 SNAPSHOT_SHARE = 0.05  # of the time, while calls are in flight

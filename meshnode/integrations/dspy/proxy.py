@@ -11,8 +11,8 @@ import functools
 from typing import Any
 
 import dspy
-import structlog
 
+from meshnode.core.logs import get_logger
 from meshnode.errors import InvalidInput
 from meshnode.evaluation.race_runner import slots_for
 from meshnode.evaluation.state_loading import state_as_json
@@ -22,7 +22,7 @@ from meshnode.integrations.dspy.nearest import WithNearestDemos
 from meshnode.integrations.dspy.structure import submodules
 from meshnode.programs.isolation.copy_on_write_arrays import untouched
 
-log = structlog.get_logger("meshnode.dspy")
+log = get_logger("meshnode.dspy")
 
 _LOCAL = "_meshnode_local_class"
 _NAME = "_meshnode_program"

@@ -8,8 +8,8 @@ from typing import Any
 
 import dspy
 import msgspec
-import structlog
 
+from meshnode.core.logs import get_logger
 from meshnode.core.text.money import dollars
 from meshnode.integrations.dspy.nearest import WithNearestDemos
 from meshnode.integrations.dspy.structure import named_predictors
@@ -18,7 +18,7 @@ from meshnode.optimization.demo_kinds import RETRIEVAL_NOTICE
 from meshnode.optimization.results import HeldOut
 from meshnode.optimization.tradeoff import TradeOff
 
-log = structlog.get_logger("meshnode.dspy")
+log = get_logger("meshnode.dspy")
 
 OMITS_MODEL = "JSON omits the model of a compiled submodule; use program.save(DIR, save_program=True) and dspy.load"
 

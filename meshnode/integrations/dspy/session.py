@@ -11,8 +11,8 @@ from contextlib import AsyncExitStack, ExitStack, contextmanager, suppress
 from types import TracebackType
 
 import dspy
-import structlog
 
+from meshnode.core.logs import get_logger
 from meshnode.core.run_warnings import collect_warnings, warn, warn_of_outcome
 from meshnode.detached.repointed_models import fingerprints_at
 from meshnode.errors import MeshError
@@ -26,7 +26,7 @@ from meshnode.models.limits.price_list import find_listed
 from meshnode.models.limits.run_budget import note_budget, within_budget
 from meshnode.storage.runs import runs_in_mesh
 
-log = structlog.get_logger("meshnode.dspy")
+log = get_logger("meshnode.dspy")
 
 
 class DspySession:

@@ -10,10 +10,10 @@ from contextlib import closing
 from typing import Any, Literal, TypeVar
 
 import dspy
-import structlog
 from dspy.teleprompt import Teleprompter
 from msgspec.structs import asdict, replace
 
+from meshnode.core.logs import get_logger
 from meshnode.core.run_warnings import RunWarnings, active_warnings
 from meshnode.core.serialization import pack
 from meshnode.errors import InvalidInput, MeshError
@@ -36,7 +36,7 @@ from meshnode.optimization.results import OptimizationResult, summary
 from meshnode.programs.state_validation import MODEL
 from meshnode.programs.tasks.run_context import run_context
 
-log = structlog.get_logger("meshnode.dspy")
+log = get_logger("meshnode.dspy")
 
 T = TypeVar("T")
 

@@ -10,8 +10,8 @@ from functools import partial
 from typing import Any
 
 import dspy
-import structlog
 
+from meshnode.core.logs import get_logger
 from meshnode.errors import InvalidInput
 from meshnode.integrations.dspy import internals
 from meshnode.integrations.dspy_requests import OBSERVER_SETTING, observe_requests
@@ -20,7 +20,7 @@ from meshnode.optimization.reflective.contents import without_thinking
 from meshnode.optimization.reflective.reflection_tasks import CUT_OFF
 from meshnode.programs.tasks.observation import TaskObserver, TaskOptions
 
-log = structlog.get_logger("meshnode.dspy")
+log = get_logger("meshnode.dspy")
 
 Texts = dict[str, str]
 Records = Mapping[str, Sequence[Mapping[str, Any]]]

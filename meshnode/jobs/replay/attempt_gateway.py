@@ -8,13 +8,13 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from typing import NoReturn
 
-import structlog
 from msgspec.structs import replace
 
 from channels.text import readable
 from consensus.machines.ledger import NANO
 from meshnode.core.config.vendors import vendor_of
 from meshnode.core.fan_out import alive_peers, request_all
+from meshnode.core.logs import get_logger
 from meshnode.core.text.redaction import hide_in_text, secrets_of
 from meshnode.errors import Closed, InvalidInput, MeshError, StorageError, Unreachable
 from meshnode.evaluation.spending import POLL_S, budget_delay
@@ -41,7 +41,7 @@ from meshnode.models.responses.verdicts import verdict_of
 from meshnode.models.service import Models
 from meshnode.recovery import Reason
 
-log = structlog.get_logger("meshnode.jobs")
+log = get_logger("meshnode.jobs")
 
 CALLER_HEADER = b"x-meshnode-caller"
 FINISH_S = 30.0  # how long requests in flight may take after a job's script has ended

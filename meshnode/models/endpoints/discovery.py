@@ -11,17 +11,17 @@ from time import monotonic
 from typing import Any
 
 import msgspec
-import structlog
 
 from meshnode.core.config.models import Sections, is_model_name, names_server
 from meshnode.core.decode_errors import UNDECODABLE
+from meshnode.core.logs import get_logger
 from meshnode.core.text.section_names import model_section
 from meshnode.errors import MeshError
 from meshnode.models.endpoints.ollama_server import OllamaServer, other_spelling
 from meshnode.models.http_client import HttpConnectionPool
 from meshnode.models.limits.price_list import find_listed
 
-log = structlog.get_logger("meshnode.models")
+log = get_logger("meshnode.models")
 
 DEFAULT_PORTS = {"vLLM": 8000, "llama.cpp": 8080, "Ollama": 11434}
 TIMEOUT_S = 2.0

@@ -13,13 +13,12 @@ from collections.abc import Collection, Mapping
 from contextlib import suppress
 from typing import Any
 
-import structlog
-
+from meshnode.core.logs import get_logger
 from meshnode.errors import InvalidInput
 from meshnode.models.http_client import HttpConnectionPool, UpstreamResponse
 from meshnode.models.json_bodies import encode, object_of
 
-log = structlog.get_logger("meshnode.models")
+log = get_logger("meshnode.models")
 
 #: Prompts that may be longer are always checked: a loaded model's larger context may be another client's choice.
 DEFAULT_CONTEXT_TOKENS = 4096

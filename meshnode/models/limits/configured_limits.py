@@ -4,10 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-import structlog
-
 from consensus.machines.ledger import NONE, Limit, Rules
 from meshnode.core.audit import Actor, acting_as, audit
+from meshnode.core.logs import get_logger
 from meshnode.core.task_context import UNKNOWN_USER
 from meshnode.errors import InvalidInput, MeshError, NoLeader, Overloaded
 from meshnode.mesh import Mesh
@@ -16,7 +15,7 @@ from meshnode.models.limits.set_limit import commit_limit
 from meshnode.models.limits.user_accounts import DEFAULT, USER
 from meshnode.state.replication.steadiness import is_memory_only
 
-log = structlog.get_logger("meshnode.models.limits")
+log = get_logger("meshnode.models.limits")
 
 BARRIER_S = 5.0
 

@@ -6,12 +6,12 @@ from collections.abc import Awaitable
 from functools import partial
 
 import msgspec
-import structlog
 
 from consensus.machines.ledger import NONE
 from meshnode.core.config.models import ModelSettings
 from meshnode.core.config.vendors import vendor_of
 from meshnode.core.host.setup_advice import set_price
+from meshnode.core.logs import get_logger
 from meshnode.core.text.section_names import model_section
 from meshnode.errors import BudgetUsedUp, Closed, InvalidInput, Unreachable
 from meshnode.models.endpoints.billable import marked_usage
@@ -32,7 +32,7 @@ from meshnode.models.responses.upstream_errors import SHOULD_RETRY
 from meshnode.models.responses.verdicts import UNLISTED_MODEL
 from meshnode.recovery import Reason
 
-log = structlog.get_logger("meshnode.models")
+log = get_logger("meshnode.models")
 
 MAX_SUPPLIED_PRICES = 16
 

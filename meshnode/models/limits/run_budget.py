@@ -10,7 +10,6 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
 
-import structlog
 from msgspec.structs import replace
 
 from consensus.machines.composite import Machine
@@ -20,6 +19,7 @@ from consensus.machines.runs import UNFINISHED, sweep_of
 from meshnode.core.budget_advice import advised_budget, budget_argument
 from meshnode.core.cleanup import uninterrupted
 from meshnode.core.legacy_errors import run_of
+from meshnode.core.logs import get_logger
 from meshnode.errors import BudgetUsedUp, InvalidInput, MeshError
 from meshnode.mesh import Member, Mesh
 from meshnode.models.limits.budget_refusals import BudgetRefusal, take_refusals
@@ -29,7 +29,7 @@ from meshnode.models.limits.spend_replication import mesh_spend, replica_candida
 from meshnode.models.request_types import Call, Origin, with_changes
 from meshnode.programs.tasks.run_context import split_payer
 
-log = structlog.get_logger("meshnode.models")
+log = get_logger("meshnode.models")
 
 REQUEST_S = 2.0
 SWEEP_LEVEL = 1  # the protocol level from which a node enforces a sweep's budget

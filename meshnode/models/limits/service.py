@@ -15,8 +15,6 @@ from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any, ClassVar
 
-import structlog
-
 from channels.transport import ChannelName
 from consensus.machines.ledger import (
     NANO,
@@ -34,6 +32,7 @@ from consensus.machines.ledger import (
 )
 from meshnode.core.fan_out import request_all
 from meshnode.core.lease_clock import lease_clock
+from meshnode.core.logs import get_logger
 from meshnode.core.text.money import distinct_dollars
 from meshnode.errors import BudgetUsedUp, InvalidInput, MeshError, NoLeader, Overloaded
 from meshnode.mesh import Caller, Mesh, Request
@@ -54,7 +53,7 @@ from meshnode.models.limits.spend_checkpoint import SpendCheckpoint
 from meshnode.models.limits.user_accounts import COPY_SUFFIX, DEFAULT, USER, accounts_of_user
 from meshnode.models.request_types import Origin
 
-log = structlog.get_logger("meshnode.models.limits")
+log = get_logger("meshnode.models.limits")
 
 WAIT_S = 600.0  # longest time a request waits for quota
 ROUTINE_WAIT_S = 1.0  # the renewal of a budget lease takes less

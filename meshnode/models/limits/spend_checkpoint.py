@@ -12,15 +12,14 @@ import sqlite3
 import time
 from collections.abc import Callable, Mapping, Sequence
 
-import structlog
-
 from consensus.machines.ledger import MAX_ACCOUNTS
 from consensus.machines.runs import SWEEP_ID, sweep_of
 from meshnode.core.host.system_info import boot_id
+from meshnode.core.logs import get_logger
 from meshnode.models.limits.spend_database import SCOPES, SpendDatabase
 from meshnode.models.limits.user_accounts import COPY_SUFFIX
 
-log = structlog.get_logger("meshnode.models.limits")
+log = get_logger("meshnode.models.limits")
 
 
 class SpendCheckpoint:

@@ -13,11 +13,10 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Literal, TypeAlias
 
-import structlog
-
 from meshnode.core.host.private_files import create_database_file
+from meshnode.core.logs import get_logger
 
-log = structlog.get_logger("meshnode.models.limits")
+log = get_logger("meshnode.models.limits")
 
 FILE = "spending.db"
 #: The scopes that limits apply to and spending is grouped by.

@@ -17,11 +17,10 @@ from dataclasses import dataclass, field
 from itertools import chain
 from typing import Any, ClassVar
 
-import structlog
-
 from channels.transport import ChannelName
 from meshnode.core.fan_out import alive_peers, is_large_mesh, request_all
 from meshnode.core.host import failed_writes
+from meshnode.core.logs import get_logger
 from meshnode.core.text.money import absent_node_names
 from meshnode.errors import MeshError, StorageError, UnknownMethod
 from meshnode.mesh import Caller, Member, Mesh, Request
@@ -41,7 +40,7 @@ from meshnode.models.limits.spend_records import (
 )
 from meshnode.models.limits.spend_rollup import roll_up, store_hourly, store_monthly
 
-log = structlog.get_logger("meshnode.models.limits")
+log = get_logger("meshnode.models.limits")
 
 REPLICAS = 3
 PUSH_INTERVAL_S = 0.5

@@ -23,15 +23,15 @@ from contextlib import suppress
 from typing import Literal, NamedTuple, TypeAlias
 
 import msgspec
-import structlog
 from msgspec.structs import replace
 
 from channels.rng import chance
+from meshnode.core.logs import get_logger
 from meshnode.errors import MeshError
 from meshnode.models.routing.advertisements import Offer, digest_of, next_version, pack_offers, terms_of, unpack_offers
 from meshnode.models.routing.peer_offers import PeerOffers
 
-log = structlog.get_logger("meshnode.models")
+log = get_logger("meshnode.models")
 
 Change: TypeAlias = Literal["added", "terms", "load", "legacy_joined", "refresh"]
 

@@ -17,18 +17,17 @@ from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
 from pathlib import Path
 
-import structlog
-
 from channels.rng import chance
 from meshnode.core.decode_errors import UNDECODABLE
 from meshnode.core.fan_out import request_all
+from meshnode.core.logs import get_logger
 from meshnode.errors import MeshError
 from meshnode.mesh import Member, Mesh
 from meshnode.models.endpoints.lost_models import GetLostModels, LastHost
 from meshnode.models.endpoints.registry import RemoteEndpoints
 from meshnode.models.routing.advertisements import GetOffers, Offer, digest_of, unpack_offers
 
-log = structlog.get_logger("meshnode.models")
+log = get_logger("meshnode.models")
 
 FETCH_TIMEOUT_S = 5.0
 NEW_NODE_TIMEOUT_S = 2.0  # how long a request for an unknown model waits for offers that are on their way

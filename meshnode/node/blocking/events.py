@@ -11,15 +11,14 @@ from contextlib import suppress
 from queue import SimpleQueue
 from typing import Any
 
-import structlog
-
+from meshnode.core.logs import get_logger
 from meshnode.core.runtime.lifetime import Lifetime
 from meshnode.core.runtime.loop_thread import Runner, call_now
 from meshnode.errors import Closed
 from meshnode.node.core.events import MAX_BACKLOG, Listener, NodeEvents
 from meshnode.node.core.user_handlers import Context
 
-log = structlog.get_logger("meshnode.events")
+log = get_logger("meshnode.events")
 
 
 class BlockingEvents:

@@ -6,14 +6,13 @@ import asyncio
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-import structlog
-
 from meshnode.core.backoff import backoff_delay
+from meshnode.core.logs import get_logger
 
 if TYPE_CHECKING:  # avoids importing the config parser at run time
     from meshnode.core.config.node import Config
 
-log = structlog.get_logger("meshnode.start")
+log = get_logger("meshnode.start")
 
 #: A healthy join behind NAT first waits for blocked ports to time out.
 FIRST_REPORT_S = 4.0

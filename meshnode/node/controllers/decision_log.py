@@ -12,13 +12,13 @@ from pathlib import Path
 from typing import Literal, TypeAlias
 
 import msgspec
-import structlog
 
 from meshnode.core.config.controllers import Kind
 from meshnode.core.decode_errors import UNDECODABLE
 from meshnode.core.host import failed_writes
 from meshnode.core.host.atomic_files import write_atomic
 from meshnode.core.host.private_files import private_opener
+from meshnode.core.logs import get_logger
 from meshnode.node.controllers.proposals import Value
 
 FILE = "decisions.jsonl"
@@ -28,7 +28,7 @@ MAX_LINES = 4 * MAX_DECISIONS  # compaction threshold
 #: advised: not applied. measured: applied and being measured. kept: confirmed. undone: reverted. past: expired advice.
 State: TypeAlias = Literal["advised", "measured", "kept", "undone", "past"]
 
-log = structlog.get_logger("meshnode.controllers")
+log = get_logger("meshnode.controllers")
 
 
 class Decision(msgspec.Struct, kw_only=True):

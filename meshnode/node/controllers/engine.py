@@ -17,9 +17,9 @@ from collections.abc import Iterable
 from typing import Any
 
 import msgspec
-import structlog
 
 from meshnode.core.config.controllers import ControllerSettings, Kind
+from meshnode.core.logs import get_logger
 from meshnode.errors import InvalidInput, MeshError
 from meshnode.node.controllers.decision_log import Decision, DecisionLog, State
 from meshnode.node.controllers.parameters import TunableParameter
@@ -34,7 +34,7 @@ DISAGREE_HOLD_S = 600.0
 EARLY = 3  # measurements needed for an early rollback
 
 
-log = structlog.get_logger("meshnode.controllers")
+log = get_logger("meshnode.controllers")
 
 
 class _Tuning(msgspec.Struct):

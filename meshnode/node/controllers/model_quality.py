@@ -13,8 +13,8 @@ from itertools import cycle, islice
 from typing import Any
 
 import msgspec
-import structlog
 
+from meshnode.core.logs import get_logger
 from meshnode.errors import MeshError
 from meshnode.evaluation.datasets import read_examples
 from meshnode.evaluation.metrics import Metric, find, score
@@ -29,7 +29,7 @@ MOST_EXAMPLES = 1000  # per file; further examples are ignored
 #: Example fields that may hold the prompt, in order of preference.
 QUESTIONS = ("messages", "question", "prompt", "input", "text")
 
-log = structlog.get_logger("meshnode.controllers")
+log = get_logger("meshnode.controllers")
 
 
 def _read(path: str) -> list[dict[str, Any]]:

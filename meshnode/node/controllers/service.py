@@ -9,13 +9,13 @@ from pathlib import Path
 from typing import Any, ClassVar, Literal
 
 import msgspec
-import structlog
 
 from channels.transport import ChannelName
 from meshnode.core.config.controllers import kind_of, parse_controller_section, read
 from meshnode.core.decode_errors import UNDECODABLE
 from meshnode.core.host import failed_writes
 from meshnode.core.host.atomic_files import write_atomic
+from meshnode.core.logs import get_logger
 from meshnode.errors import ConfigError, InvalidInput
 from meshnode.mesh import Caller, Mesh, Request
 from meshnode.node.controllers.decision_log import Decision, DecisionLog
@@ -27,7 +27,7 @@ SAVE_INTERVAL_S = 900.0
 REPORTED_DECISIONS = 50  # decisions included in a report
 DEMAND_FILE = "demand.json"
 
-log = structlog.get_logger("meshnode.controllers")
+log = get_logger("meshnode.controllers")
 
 
 class Advice(msgspec.Struct, frozen=True):

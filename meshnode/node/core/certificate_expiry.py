@@ -7,13 +7,13 @@ import time
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-import structlog
+from meshnode.core.logs import get_logger
 
 if TYPE_CHECKING:
     from meshnode.cluster.security.keyed_mesh import MeshSecurity
     from meshnode.server.tls import ServerTls
 
-log = structlog.get_logger("meshnode.security")
+log = get_logger("meshnode.security")
 
 DAY_S = 86_400
 WARNING_DAYS = 30

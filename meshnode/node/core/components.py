@@ -7,13 +7,13 @@ import socket
 from typing import TYPE_CHECKING, Any
 
 import msgspec
-import structlog
 
 from channels.transport import Channels
 from meshnode.cluster.membership.live_slots import LiveSlots
 from meshnode.cluster.membership.service import Membership
 from meshnode.cluster.relay.network import RelayNetwork
 from meshnode.cluster.security.factory import warn_if_open
+from meshnode.core.logs import get_logger
 from meshnode.core.node_identity import begin_founding, end_founding, is_founding, save_mesh_id
 from meshnode.core.runtime.task_supervisor import Supervisor
 from meshnode.errors import ConfigError
@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from meshnode.cluster.security.keyed_mesh import MeshSecurity
     from meshnode.core.config.node import Config
 
-log = structlog.get_logger("meshnode.components")
+log = get_logger("meshnode.components")
 
 _REGISTERED_S = 2.0  # how long a start waits for the variables that the app declares
 

@@ -7,17 +7,16 @@ import socket
 from functools import partial
 from typing import Any, ClassVar
 
-import structlog
-
 from channels.direct_handshake import HANDSHAKE_TIMEOUT_S, PREFIX, TOKEN_BYTES, LinkAcceptor, Ticket, dial
 from channels.framed_tcp import cipher_for
 from channels.transport import Channel, ChannelName, Channels
 from meshnode.cluster.relay.shared_port import SharedPort
 from meshnode.core.addresses import split_address
+from meshnode.core.logs import get_logger
 from meshnode.errors import ConfigError, MeshError
 from meshnode.mesh import Caller, Member, Mesh, Request
 
-log = structlog.get_logger("meshnode.direct_links")
+log = get_logger("meshnode.direct_links")
 
 #: The channels on which senders wait for individual responses.
 LINKED_CHANNELS: tuple[ChannelName, ...] = ("inference", "coordination")

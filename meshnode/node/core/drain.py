@@ -10,9 +10,8 @@ import asyncio
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, ClassVar
 
-import structlog
-
 from channels.transport import ChannelName
+from meshnode.core.logs import get_logger
 from meshnode.mesh import Request
 
 if TYPE_CHECKING:
@@ -21,7 +20,7 @@ if TYPE_CHECKING:
     from meshnode.node.core.components import CoreComponents
     from meshnode.node.core.dispatch import Dispatch
 
-log = structlog.get_logger("meshnode.drain")
+log = get_logger("meshnode.drain")
 
 _POLL_S = 0.02
 

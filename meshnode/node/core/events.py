@@ -12,16 +12,15 @@ from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
-import structlog
-
 from channels.text import readable
 from meshnode.cluster.membership.user_events import Events
+from meshnode.core.logs import get_logger
 from meshnode.core.runtime.lifetime import Lifetime
 from meshnode.core.serialization import pack, unpack
 from meshnode.errors import InvalidInput, MeshError
 from meshnode.node.core.user_handlers import Context
 
-log = structlog.get_logger("meshnode.events")
+log = get_logger("meshnode.events")
 
 MAX_BACKLOG = 10_000  # events that one listener has not finished
 

@@ -9,17 +9,17 @@ from dataclasses import dataclass
 from typing import Any
 
 import msgspec
-import structlog
 
 from meshnode.core.live.feeds import Source
 from meshnode.core.live.service import LiveValues, Topic
+from meshnode.core.logs import get_logger
 from meshnode.core.runtime.loop_thread import Runner, call_now
 from meshnode.core.runtime.streams import BlockingStream, Stream
 from meshnode.core.serialization import pack, unpack
 from meshnode.errors import Closed, InvalidInput, MeshError, TooLarge
 from meshnode.node.core.member_directory import MemberDirectory
 
-log = structlog.get_logger("meshnode.live")
+log = get_logger("meshnode.live")
 
 DEFAULT_TTL_S = 60.0
 MAX_TOPIC_LENGTH = 128

@@ -6,11 +6,10 @@ import asyncio
 from collections.abc import Callable
 from typing import Literal, TypeAlias
 
-import structlog
-
+from meshnode.core.logs import get_logger
 from meshnode.mesh import Member, MemberChange
 
-log = structlog.get_logger("meshnode.members")
+log = get_logger("meshnode.members")
 
 GATHER_S = 1.0
 NAMED = 8  # names listed per line; the rest are counted

@@ -9,15 +9,14 @@ from __future__ import annotations
 
 import asyncio
 
-import structlog
-
 from meshnode.cluster.membership.channel_peers import PeerRequester
 from meshnode.cluster.membership.messages import NO_LOAD, ChannelPing, Ping
+from meshnode.core.logs import get_logger
 from meshnode.errors import MeshError
 from meshnode.mesh import Member
 from meshnode.node.core.member_directory import MemberDirectory
 
-log = structlog.get_logger("meshnode.members")
+log = get_logger("meshnode.members")
 
 CHECK_S = 1.0  # the longest that a request waits
 _RECHECK_S = 8.0  # timeout of later pings, to a member that may only be slow

@@ -14,15 +14,13 @@ from contextlib import AsyncExitStack, suppress
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Literal, Self
 
-import structlog
-
 from channels import forks
 from consensus.machines import formats
 from meshnode.cluster.absent_servers import AbsentServers
 from meshnode.core.config.node import Config
 from meshnode.core.config.secrets import secret_values
 from meshnode.core.host import failed_writes
-from meshnode.core.logs import log_as_a_library, log_context, register_node_context
+from meshnode.core.logs import get_logger, log_as_a_library, log_context, register_node_context
 from meshnode.core.node_identity import Identity, load_identity
 from meshnode.core.runtime.lifetime import Lifetime
 from meshnode.core.runtime.streams import Stream
@@ -54,7 +52,7 @@ if TYPE_CHECKING:
     from meshnode.state.sessions import Session
     from meshnode.state.variables import Variables
 
-log = structlog.get_logger("meshnode.node")
+log = get_logger("meshnode.node")
 
 _CONFIRM_S = 3.0  # how long a retiring node waits for its successor
 

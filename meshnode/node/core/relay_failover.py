@@ -13,14 +13,13 @@ import asyncio
 from collections.abc import Callable
 from contextlib import suppress
 
-import structlog
-
 from channels.transport import Channels
 from meshnode.cluster.membership.service import Membership
 from meshnode.cluster.relay.network import RelayNetwork
+from meshnode.core.logs import get_logger
 from meshnode.node.core.admission import is_work
 
-log = structlog.get_logger("meshnode.relay")
+log = get_logger("meshnode.relay")
 
 RETRY_S = 0.25
 

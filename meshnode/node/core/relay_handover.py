@@ -17,16 +17,15 @@ import asyncio
 from collections.abc import Collection, Iterable
 from typing import Any, ClassVar
 
-import structlog
-
 from channels.transport import Channel, ChannelName
 from meshnode.cluster.relay.network import RelayNetwork
 from meshnode.cluster.relay.routes import relay_of
 from meshnode.core.fan_out import request_all
+from meshnode.core.logs import get_logger
 from meshnode.mesh import Caller, Mesh, Request
 from meshnode.node.core.admission import is_work
 
-log = structlog.get_logger("meshnode.relay")
+log = get_logger("meshnode.relay")
 
 _POLL_S = 0.1
 _REQUEST_S = 2.0

@@ -11,9 +11,8 @@ import contextlib
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
-import structlog
-
 from meshnode.cluster.membership.release_info import NOT_REACHED
+from meshnode.core.logs import get_logger
 from meshnode.core.tracing import SpanRecorder
 from meshnode.errors import ConfigError, NoLeader
 from meshnode.mesh import Member, Mesh, Role, State
@@ -22,7 +21,7 @@ from meshnode.node.core.standalone_variables import open_backend
 if TYPE_CHECKING:
     from meshnode.state.backends.log_backed_state import LogState
 
-log = structlog.get_logger("meshnode.state_backend")
+log = get_logger("meshnode.state_backend")
 
 CONNECT_TIMEOUT_S = 5.0  # how long startup waits for the backend
 POLL_INTERVAL_S = 1.0

@@ -8,10 +8,9 @@ from collections.abc import Callable
 from typing import Any
 
 import msgspec
-import structlog
 
 from channels.transport import Channel
-from meshnode.core.logs import is_new_warning
+from meshnode.core.logs import get_logger, is_new_warning
 from meshnode.core.runtime.lifetime import Lifetime
 from meshnode.core.runtime.loop_thread import Runner, call_now
 from meshnode.core.runtime.streams import BlockingStream, Stream
@@ -21,7 +20,7 @@ from meshnode.errors import MeshError, TooLarge
 from meshnode.node.core.live_topics import MAX_VALUE_BYTES, check_topic
 from meshnode.node.core.member_directory import MemberDirectory
 
-log = structlog.get_logger("meshnode.telemetry")
+log = get_logger("meshnode.telemetry")
 
 #: Topics that one node publishes in its lifetime, and that it subscribes to at a time. The channel allows 4,096.
 MAX_TOPICS = 1024

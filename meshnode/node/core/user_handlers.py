@@ -19,6 +19,7 @@ import structlog
 
 import meshnode
 from channels.transport import ChannelName, FaultError, Incoming, Reply
+from meshnode.core.logs import get_logger
 from meshnode.core.serialization import pack, unpack
 from meshnode.core.task_context import call_at_depth, decode_tool_depth
 from meshnode.core.time_slice import TimeSlice
@@ -29,7 +30,7 @@ from meshnode.state.caller_writes import AFTER, CallerWrites
 if TYPE_CHECKING:
     from meshnode.node.core.coordination_calls import CoordinationCalls
 
-log = structlog.get_logger("meshnode.handlers")
+log = get_logger("meshnode.handlers")
 
 #: A failure of the same type at the same line is logged this many times in each period.
 LOGGED_FAILURES, LOG_PERIOD_S = 5, 60.0

@@ -6,8 +6,7 @@ import asyncio
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-import structlog
-
+from meshnode.core.logs import get_logger
 from meshnode.detached.api import DetachedRuns
 from meshnode.jobs.api import Jobs
 from meshnode.models.service import Models
@@ -26,7 +25,7 @@ if TYPE_CHECKING:
     from meshnode.models.cache.service import LmCache
     from meshnode.models.request_types import Origin
 
-log = structlog.get_logger("meshnode.components")
+log = get_logger("meshnode.components")
 
 
 class NodeComponents(CoreComponents, frozen=True, kw_only=True):

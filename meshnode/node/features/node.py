@@ -11,13 +11,12 @@ from collections.abc import AsyncIterator, Iterable, Mapping
 from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING, Any, Unpack, cast
 
-import structlog
 from msgspec.structs import replace
 
 from meshnode.core.config.node import Config
 from meshnode.core.host import file_descriptors
 from meshnode.core.host.node_registry import node_token
-from meshnode.core.logs import restore_logs
+from meshnode.core.logs import get_logger, restore_logs
 from meshnode.core.node_identity import Identity
 from meshnode.core.serialization import pack
 from meshnode.core.text.redaction import register_secret
@@ -70,7 +69,7 @@ if TYPE_CHECKING:
     from meshnode.programs.app import App
     from meshnode.workers.ecosystems.service import Ecosystems
 
-log = structlog.get_logger("meshnode.node")
+log = get_logger("meshnode.node")
 
 
 class Node(CoreNode):

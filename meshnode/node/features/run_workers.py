@@ -13,9 +13,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 from weakref import WeakSet
 
-import structlog
-
 from meshnode.core.host.setup_advice import start_with
+from meshnode.core.logs import get_logger
 from meshnode.detached.placement import can_run_code
 from meshnode.detached.shipment import open_shipment, read_any_copy
 from meshnode.errors import AppError, InvalidInput, MeshError, TooLarge, UnknownMethod, Unreachable
@@ -37,7 +36,7 @@ if TYPE_CHECKING:
     from meshnode.cluster.security.keyring import KeyRing
     from meshnode.core.config.node import Config
 
-log = structlog.get_logger("meshnode.deploy")
+log = get_logger("meshnode.deploy")
 
 OTHER_VERSION = "this host does not have the version of the app that the run started with; start a new run"
 

@@ -11,10 +11,9 @@ import math
 import time
 from contextlib import suppress
 
-import structlog
-
 from consensus.machines.runs import RunRecord
 from meshnode.core.fan_out import request_all
+from meshnode.core.logs import get_logger
 from meshnode.detached import census
 from meshnode.detached.census import CopyCensus
 from meshnode.detached.status import POLL_S
@@ -24,7 +23,7 @@ from meshnode.state.replication.messages import LocateLeader
 from meshnode.state.replication.service import Replication
 from meshnode.state.replication.steadiness import NEVER, STEADY, best_rank, rank
 
-log = structlog.get_logger("meshnode.node")
+log = get_logger("meshnode.node")
 
 NO_LEADER_S = 0.5  # between checks until the mesh has a leader
 

@@ -13,11 +13,10 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 from weakref import WeakSet
 
-import structlog
 from msgspec.structs import replace
 
 from meshnode.core.host.setup_advice import start_with
-from meshnode.core.logs import is_new_warning
+from meshnode.core.logs import get_logger, is_new_warning
 from meshnode.core.text.redaction import hide_in_text
 from meshnode.core.text.suggestions import did_you_mean
 from meshnode.core.tracing import SpanRecorder, await_within, within
@@ -54,7 +53,7 @@ if TYPE_CHECKING:
     from meshnode.cluster.security.keyring import KeyRing
     from meshnode.core.config.node import Config
 
-log = structlog.get_logger("meshnode.tasks")
+log = get_logger("meshnode.tasks")
 
 
 class TaskService:

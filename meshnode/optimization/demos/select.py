@@ -10,9 +10,9 @@ from pathlib import Path
 from typing import Any, TypeAlias, Unpack
 
 import msgspec
-import structlog
 
 from consensus.selection.choice import Weights
+from meshnode.core.logs import get_logger
 from meshnode.core.run_warnings import collect_warnings, listen_for_warnings
 from meshnode.core.serialization import unpack
 from meshnode.errors import BudgetUsedUp, InvalidInput, MeshError
@@ -45,7 +45,7 @@ from meshnode.optimization.demos.validator import Validator
 #: (program, options) -> the context of a run: its view of the mesh, and the options with the node's defaults.
 RunScope: TypeAlias = Callable[[str, Mapping[str, Any]], AbstractAsyncContextManager[tuple[Mesh, Mapping[str, Any]]]]
 
-log = structlog.get_logger("meshnode.demos")
+log = get_logger("meshnode.demos")
 
 
 class Demos:

@@ -20,7 +20,6 @@ from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from typing import Any, TypeVar
 
 import msgspec
-import structlog
 
 from consensus.bft.messages import Message
 from consensus.bft.node import Effect, Persist, Send, Simplex, Timing
@@ -46,6 +45,7 @@ from consensus.selection.agreement import conclude
 from consensus.selection.candidates import Candidate, Merged, set_digest
 from consensus.selection.ranking import Ranked, Ranking
 from consensus.selection.scores import SALT_BYTES, Commitment, Reveal, to_fixed
+from meshnode.core.logs import get_logger
 from meshnode.core.node_identity import verify
 from meshnode.core.text.redaction import hide_in_text
 from meshnode.errors import InvalidInput, MeshError, MeshTimeout, StorageError, Unreachable
@@ -75,7 +75,7 @@ INBOX = 4096  # queued votes; more are dropped and later resent
 #: The fraction of the remaining time that each phase waits for unresponsive validators.
 PHASE_TIMEOUT_FRACTION: dict[Phase, float] = {"candidates": 0.4, "commitments": 0.6, "reveals": 0.3}
 
-log = structlog.get_logger("meshnode.demos")
+log = get_logger("meshnode.demos")
 
 
 _message_decoder: msgspec.msgpack.Decoder[Any] = msgspec.msgpack.Decoder(Message)

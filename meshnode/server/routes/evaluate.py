@@ -19,11 +19,11 @@ from functools import cache
 from typing import Any, Required, get_args, get_origin, get_type_hints
 
 import msgspec
-import structlog
 from starlette.datastructures import Headers
 from starlette.types import Receive, Scope, Send
 
 from meshnode.core.decode_errors import UNDECODABLE
+from meshnode.core.logs import get_logger
 from meshnode.core.run_warnings import WARNINGS, listen_for_warnings
 from meshnode.core.spill_buffer import SpillBuffer
 from meshnode.core.text.json_text import from_json
@@ -42,7 +42,7 @@ HEARTBEAT_S = 2.0
 FINAL_WRITE_TIMEOUT_S = 1.0
 BEHIND_BYTES = 1024 * 1024  # unsent row data above which reading examples pauses
 
-log = structlog.get_logger("meshnode.http")
+log = get_logger("meshnode.http")
 
 
 class Options(EvaluationOptions, total=False):

@@ -18,13 +18,13 @@ import asyncio
 from collections.abc import AsyncIterator
 
 import msgspec
-import structlog
 from starlette.requests import ClientDisconnect, Request
 from starlette.responses import Response, StreamingResponse
 from starlette.routing import Route
 from starlette.types import Send
 
 from meshnode.core.decode_errors import UNDECODABLE
+from meshnode.core.logs import get_logger
 from meshnode.core.run_warnings import listen_for_warnings
 from meshnode.errors import InvalidInput, MeshError, TooLarge
 from meshnode.gateway.http.request_body import BODY_SILENCE_S, parse_body
@@ -33,7 +33,7 @@ from meshnode.server.client_warnings import client_warnings
 from meshnode.server.responses import json_response
 from meshnode.server.routes import node_of
 
-log = structlog.get_logger("meshnode.http")
+log = get_logger("meshnode.http")
 
 MAX_REQUEST_BYTES = 32 << 20
 READ_AHEAD_BYTES = 8 << 20

@@ -6,11 +6,11 @@ import asyncio
 from typing import Any, Literal
 
 import msgspec
-import structlog
 from starlette.requests import Request
 from starlette.responses import PlainTextResponse, Response
 from starlette.routing import Route
 
+from meshnode.core.logs import get_logger
 from meshnode.core.text.redaction import hide_secrets
 from meshnode.errors import InvalidInput
 from meshnode.gateway.http.request_body import parse_body
@@ -24,7 +24,7 @@ from meshnode.server.status.node_reports import fetch_report, health_report
 
 MAX_CALL_BYTES = 16 * 1024 * 1024
 
-log = structlog.get_logger("meshnode.http")
+log = get_logger("meshnode.http")
 
 
 class CallBody(msgspec.Struct, forbid_unknown_fields=True):

@@ -29,11 +29,11 @@ from functools import partial
 from typing import Any
 
 import msgspec
-import structlog
 
 from consensus.machines.rounds import RoundChange
 from consensus.machines.sessions import SessionChange
 from meshnode.cluster.relay.routes import describe_route
+from meshnode.core.logs import get_logger
 from meshnode.errors import MeshError
 from meshnode.evaluation.active_runs import RUNS, summarize_run
 from meshnode.mesh import Member
@@ -60,7 +60,7 @@ _EXACT_TYPES = ("int", "dict", "list")
 MAX_ENDPOINTS = 500
 MAX_VIEWERS = 64
 
-log = structlog.get_logger("meshnode.mesh_status")
+log = get_logger("meshnode.mesh_status")
 
 
 class Viewer:

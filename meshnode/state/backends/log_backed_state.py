@@ -23,8 +23,6 @@ from functools import partial
 from time import monotonic
 from typing import Any, cast
 
-import structlog
-
 from channels.rng import chance
 from consensus.errors import ConsensusError
 from consensus.machines import formats
@@ -32,6 +30,7 @@ from consensus.machines.composite import Change, Command, Machine, Result, encod
 from consensus.machines.values import RefusedByRule, Value
 from consensus.machines.variables import Change as VariableChange
 from meshnode.core.backoff import backoff_delay
+from meshnode.core.logs import get_logger
 from meshnode.core.runtime.task_supervisor import Supervisor
 from meshnode.core.state_freshness import Freshness
 from meshnode.core.tracing import SpanRecorder, within
@@ -54,7 +53,7 @@ from meshnode.state.replication.messages import Outcome, Proposed
 from meshnode.state.replication.proposal_outcomes import to_outcome
 from meshnode.state.replication.write_submission import WriteSubmitter
 
-log = structlog.get_logger("meshnode.state_log")
+log = get_logger("meshnode.state_log")
 
 
 SNAPSHOT_EVERY = 5_000  # take a snapshot after this many entries

@@ -14,19 +14,19 @@ from collections.abc import Awaitable, Callable
 from typing import Any
 
 import msgspec
-import structlog
 
 from channels.rng import chance
 from consensus.machines import formats
 from consensus.machines.composite import Change, Machine
 from consensus.raft.lineage import Lineage
 from meshnode.core.backoff import backoff_delay
+from meshnode.core.logs import get_logger
 from meshnode.errors import MeshError, Unreachable
 from meshnode.mesh import Mesh
 from meshnode.state.replication.change_feed import BEAT_S, OWN_PAUSE_S
 from meshnode.state.replication.messages import CommandRun, FeedPart, Follow, FollowerPosition, Replicas
 
-log = structlog.get_logger("meshnode.change_feed")
+log = get_logger("meshnode.change_feed")
 
 MAX_LOCAL_ENTRIES = 2_000  # local entries buffered until their predecessors arrive
 MAX_LOCAL_BYTES = 8 << 20  # size limit of that buffer; an entry may hold many writes

@@ -9,9 +9,8 @@ from __future__ import annotations
 import asyncio
 import contextlib
 
-import structlog
-
 from consensus.errors import Refused
+from meshnode.core.logs import get_logger
 from meshnode.errors import MeshError
 from meshnode.mesh import Mesh
 from meshnode.state.replication.messages import LocateLeader, RaftView, Retire
@@ -19,7 +18,7 @@ from meshnode.state.replication.replica import Replica
 from meshnode.state.replication.steadiness import can_take_over
 from meshnode.state.replication.voter_manager import VoterManager
 
-log = structlog.get_logger("meshnode.voters")
+log = get_logger("meshnode.voters")
 
 HANDOVER_S = 2.0
 _POLL_S = 0.05

@@ -10,18 +10,17 @@ import asyncio
 from collections.abc import Callable
 from pathlib import Path
 
-import structlog
-
 from consensus.machines.composite import Machine
 from consensus.raft.lineage import Lineage, Position
 from consensus.raft.node import Raft
 from meshnode.core.host.setup_advice import restart, uses_up
+from meshnode.core.logs import get_logger
 from meshnode.core.state_freshness import Freshness
 from meshnode.errors import MeshError, UnknownMethod, Unreachable
 from meshnode.mesh import Mesh
 from meshnode.state.replication.messages import NewEpoch
 
-log = structlog.get_logger("meshnode.replication")
+log = get_logger("meshnode.replication")
 
 ANNOUNCE_INTERVAL_S = 1.0
 

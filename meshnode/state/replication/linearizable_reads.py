@@ -16,13 +16,13 @@ from functools import partial
 from typing import Any, TypeAlias
 
 import msgspec
-import structlog
 
 from consensus.raft.lineage import Position
+from meshnode.core.logs import get_logger
 from meshnode.errors import Closed, MeshError, NoLeader
 from meshnode.state.replication.messages import SUBMIT, SendOneWay, Submit, Submitted
 
-log = structlog.get_logger("meshnode.reads")
+log = get_logger("meshnode.reads")
 
 PAUSE_S = 0.02
 ROUNDS = 2  # maximum rounds in flight

@@ -15,7 +15,6 @@ from functools import partial
 from typing import Any
 
 import msgspec
-import structlog
 
 from consensus.errors import ConsensusError, EntryTooDeep, EntryTooLarge, NotLeader, ProtocolViolation, Refused
 from consensus.machines import formats, runs
@@ -54,6 +53,7 @@ from consensus.raft.node import Raft
 from consensus.raft.settings import Settings
 from meshnode.core.decode_errors import UNDECODABLE
 from meshnode.core.lease_clock import lease_clock as _clock
+from meshnode.core.logs import get_logger
 from meshnode.core.runtime.driver import Driver
 from meshnode.state.replication.apply_entries import apply_entries
 from meshnode.state.replication.group_commit import GroupCommit
@@ -61,7 +61,7 @@ from meshnode.state.replication.messages import LOST, RAFT, REACHED, SUBMITTED, 
 from meshnode.state.replication.proposal_batches import OutcomeReceiver, PendingProposals, ProposalBatch
 from meshnode.state.replication.store import Store
 
-log = structlog.get_logger("meshnode.raft")
+log = get_logger("meshnode.raft")
 
 TICK_S = 0.02
 # Take a snapshot after this many commands or bytes (at least the size of the last snapshot). Under light load a lower

@@ -10,14 +10,13 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterable
 
-import structlog
-
+from meshnode.core.logs import get_logger
 from meshnode.errors import MeshError
 from meshnode.mesh import Mesh
 from meshnode.state.replication.messages import LocateLeader, RaftView
 from meshnode.state.replication.replica import Replica
 
-log = structlog.get_logger("meshnode.replication")
+log = get_logger("meshnode.replication")
 
 POLL_AFTER_S = 1.0  # time without a leader; most elections finish sooner
 POLL_INTERVAL_S = 5.0

@@ -12,19 +12,18 @@ import contextlib
 from collections.abc import Awaitable, Callable, Sequence
 from itertools import groupby
 
-import structlog
-
 from consensus.machines import formats
 from consensus.machines.composite import Machine
 from consensus.raft.messages import COMMAND, Entry
 from meshnode.core.backoff import backoff_delay
+from meshnode.core.logs import get_logger
 from meshnode.core.node_identity import verify
 from meshnode.core.state_freshness import Freshness
 from meshnode.errors import Closed, NoLeader
 from meshnode.state.replication.replica import Replica
 from meshnode.state.replication.store import CommitHint, Store
 
-log = structlog.get_logger("meshnode.replication")
+log = get_logger("meshnode.replication")
 
 HINT_INTERVAL_S = 0.25  # minimum time between two writes of the hint
 SYNC_TIMEOUT_S = 2.0

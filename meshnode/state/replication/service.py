@@ -14,7 +14,6 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
-import structlog
 
 from channels.rng import chance
 from consensus.errors import Refused
@@ -24,6 +23,7 @@ from consensus.machines.values import RefusedByRule
 from consensus.raft.configuration import Configuration
 from consensus.raft.state import Stored, founding
 from meshnode.core.decode_errors import UNDECODABLE
+from meshnode.core.logs import get_logger
 from meshnode.core.node_identity import verify
 from meshnode.core.runtime.task_supervisor import Supervisor
 from meshnode.core.state_freshness import Freshness
@@ -69,7 +69,7 @@ from meshnode.state.replication.voter_manager import VoterManager
 from meshnode.state.replication.voter_report import describe_tolerance, describe_votes
 from meshnode.state.replication.write_submission import WriteSubmitter
 
-log = structlog.get_logger("meshnode.replication")
+log = get_logger("meshnode.replication")
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode_submit = msgspec.msgpack.Decoder(Submit).decode

@@ -7,12 +7,11 @@ import contextlib
 from collections.abc import AsyncIterator, Callable
 from typing import Literal
 
-import structlog
-
 from consensus.errors import Refused
 from consensus.machines import formats
 from consensus.raft.configuration import Configuration
 from meshnode.core.host.setup_advice import start_with
+from meshnode.core.logs import get_logger
 from meshnode.errors import InvalidInput, NoLeader
 from meshnode.mesh import Caller, MemberChange, Mesh
 from meshnode.state.replication.messages import RaftAdminRequest, Retire
@@ -20,7 +19,7 @@ from meshnode.state.replication.replica import TICK_S, Replica
 from meshnode.state.replication.steadiness import best_rank, keeps_vote, rank
 from meshnode.state.replication.voter_policy import next_configuration
 
-log = structlog.get_logger("meshnode.voters")
+log = get_logger("meshnode.voters")
 
 RECONCILE_INTERVAL_S = 0.25
 IDLE_INTERVAL_S = 1.0  # idle interval, cut short by a membership change

@@ -18,12 +18,12 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import Any, Generic
 
 import msgspec
-import structlog
 
 from channels.spec import SLOWEST_BYTES_PER_S
 from consensus.raft import client_sessions as clients
 from meshnode.core.backoff import backoff_delay
 from meshnode.core.decode_errors import UNDECODABLE
+from meshnode.core.logs import get_logger
 from meshnode.core.tracing import last_opened_span
 from meshnode.errors import (
     Closed,
@@ -66,7 +66,7 @@ from meshnode.state.replication.pending_writes import (
     single_entry,
 )
 
-log = structlog.get_logger("meshnode.submission")
+log = get_logger("meshnode.submission")
 
 TRY_S = 5.0
 PAUSE_S = 0.02

@@ -34,9 +34,8 @@ from pathlib import Path
 from queue import SimpleQueue
 from typing import Any
 
-import structlog
-
 from channels.thread_priority import set_time_slice
+from meshnode.core.logs import get_logger
 from meshnode.errors import Closed, StorageError
 from meshnode.state.wal.directory_lock import DirectoryLock
 from meshnode.state.wal.disk import Disk, OsDisk
@@ -48,7 +47,7 @@ from meshnode.state.wal.statistics import Durations
 from meshnode.state.wal.write_buffer import LogWriteBuffer
 from meshnode.state.wal.write_ordering import SyncCallback
 
-logger = structlog.get_logger("meshnode.wal")
+logger = get_logger("meshnode.wal")
 
 SEGMENT_BYTES = 16 << 20
 #: The writer thread's scheduler time slice. It is as short as that of urgent channels, because the thread is latency

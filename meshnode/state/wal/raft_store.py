@@ -21,13 +21,13 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
-import structlog
 
 from consensus.raft.configuration import Configuration
 from consensus.raft.effects import LoadChunk, Persist, Restore, StoreChunk
 from consensus.raft.lineage import Lineage
 from consensus.raft.messages import Entry, HardState, Snapshot
 from consensus.raft.state import Stored
+from meshnode.core.logs import get_logger
 from meshnode.errors import SnapshotDamaged
 from meshnode.state.wal.directory_lock import DirectoryLock
 from meshnode.state.wal.disk import Disk
@@ -37,7 +37,7 @@ from meshnode.state.wal.snapshots import Description, Snapshots
 from meshnode.state.wal.snapshots import Snapshot as Held
 from meshnode.state.wal.write_ordering import SyncCallback, WriteSequencer
 
-logger = structlog.get_logger("meshnode.wal")
+logger = get_logger("meshnode.wal")
 
 
 class _About(Configuration, frozen=True):

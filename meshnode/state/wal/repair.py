@@ -13,13 +13,13 @@ from collections.abc import Sequence
 from pathlib import Path
 
 import msgspec
-import structlog
 
 from channels.rng import chance
 from consensus.raft.configuration import Configuration
 from consensus.raft.messages import CONFIGURATION, Entry, HardState, configuration_of
 from consensus.raft.state import Stored
 from meshnode.core.host.atomic_files import sync_file
+from meshnode.core.logs import get_logger
 from meshnode.errors import LogDamaged
 from meshnode.state.wal import format as frames
 from meshnode.state.wal.directory_lock import DirectoryLock
@@ -41,7 +41,7 @@ from meshnode.state.wal.recovery import RecoveredLog, missing, salvage
 from meshnode.state.wal.segments import LogFiles
 from meshnode.state.wal.snapshots import Snapshots
 
-log = structlog.get_logger("meshnode.wal")
+log = get_logger("meshnode.wal")
 
 
 class SalvagedState(msgspec.Struct, frozen=True):

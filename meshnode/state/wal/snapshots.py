@@ -22,8 +22,8 @@ from pathlib import Path
 from typing import TypeVar
 
 import msgspec
-import structlog
 
+from meshnode.core.logs import get_logger
 from meshnode.errors import SnapshotDamaged
 from meshnode.state.wal.disk import Disk, File, OsDisk
 from meshnode.state.wal.errors import failed, unusable
@@ -41,7 +41,7 @@ from meshnode.state.wal.format import (
 )
 from meshnode.state.wal.recovery import check_owner
 
-logger = structlog.get_logger("meshnode.snapshots")
+logger = get_logger("meshnode.snapshots")
 
 PIECE_BYTES = 64 << 10
 _FRAME_BYTES = PIECE_BYTES + OVERHEAD_BYTES

@@ -29,17 +29,17 @@ from pathlib import Path
 from typing import IO
 
 import msgspec
-import structlog
 
 from channels import forks
 from meshnode.core.decode_errors import UNDECODABLE
 from meshnode.core.host.atomic_files import sync_folder, write_atomic
 from meshnode.core.host.private_files import private_opener
+from meshnode.core.logs import get_logger
 from meshnode.errors import ConfigError, InvalidInput, MeshError
 from meshnode.shipping.bundle import File, check, digest_of
 from meshnode.shipping.verified_files import write_verified
 
-log = structlog.get_logger("meshnode.deploy")
+log = get_logger("meshnode.deploy")
 
 STATE = "state.json"
 LOCK = "lock"

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-import structlog
-
+from meshnode.core.logs import get_logger
 from meshnode.errors import AppError
 from meshnode.programs.app import App, load_app_aside
 from meshnode.workers.deploy.receiver import DEFAULT_APP, open_app_store
@@ -13,7 +12,7 @@ from meshnode.workers.deploy.receiver import DEFAULT_APP, open_app_store
 if TYPE_CHECKING:
     from meshnode.core.config.node import Config
 
-log = structlog.get_logger("meshnode.deploy")
+log = get_logger("meshnode.deploy")
 
 
 class PendingApp(App):

@@ -15,11 +15,11 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar
 
 import msgspec
-import structlog
 
 from channels.transport import ChannelName
 from consensus.machines.runs import UNFINISHED
 from meshnode.core.host.setup_advice import start_with
+from meshnode.core.logs import get_logger
 from meshnode.errors import ConfigError, InvalidInput, MeshError, Overloaded
 from meshnode.mesh import Caller, Mesh, Request
 from meshnode.shipping.bundle import File
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from meshnode.core.config.node import Config
 
 
-log = structlog.get_logger("meshnode.deploy")
+log = get_logger("meshnode.deploy")
 
 #: What a host without the setting `app` loads from a pushed folder.
 DEFAULT_APP = "app:app"

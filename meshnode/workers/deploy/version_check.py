@@ -16,14 +16,13 @@ import threading
 from collections.abc import Iterator, Mapping, Sequence
 from types import ModuleType
 
-import structlog
-
+from meshnode.core.logs import get_logger
 from meshnode.core.python_source import parse_source
 from meshnode.programs.app import App, load_app
 from meshnode.programs.app_import import MAIN_AGAIN
 from meshnode.workers.code_version import is_user_code, loaded_version, source_of
 
-log = structlog.get_logger("meshnode")
+log = get_logger("meshnode")
 
 LOADS_WITHIN_S = 120.0
 _CHECK_SCRIPT = (

@@ -22,11 +22,11 @@ from dataclasses import dataclass, field
 from typing import Any
 from uuid import uuid4
 
-import structlog
 from msgspec.structs import replace
 
 from meshnode.account import MAX_STEPS, Account, Step, step_of
 from meshnode.core.backoff import backoff_delay
+from meshnode.core.logs import get_logger
 from meshnode.core.serialization import pack, unpack
 from meshnode.core.text.json_text import to_json
 from meshnode.core.tracing import SpanRecorder, within
@@ -58,7 +58,7 @@ MAX_BACKOFF_S = 1.0
 WARN_INTERVAL_S = 10.0
 ROUND_TRIP_S = 5.0  # round-trip allowance on top of the run's timeout
 
-log = structlog.get_logger("meshnode.ecosystems")
+log = get_logger("meshnode.ecosystems")
 
 
 @dataclass(slots=True)

@@ -13,9 +13,9 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Protocol
 
-import structlog
 from msgspec.structs import replace
 
+from meshnode.core.logs import get_logger
 from meshnode.core.text.redaction import hide_in_text
 from meshnode.errors import InvalidInput, MeshError, NoWorker, UnknownMethod, Unreachable
 from meshnode.mesh import Member
@@ -40,7 +40,7 @@ if TYPE_CHECKING:
 
 DOWN_S = 0.2  # retry delay while a role is starting
 
-log = structlog.get_logger("meshnode.ecosystems")
+log = get_logger("meshnode.ecosystems")
 
 
 class MakePool(Protocol):

@@ -12,11 +12,11 @@ from contextlib import nullcontext
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, Protocol, TypeAlias
 
-import structlog
 from msgspec.structs import replace
 
 from channels.transport import FaultError
 from meshnode.core.fan_out import request_all
+from meshnode.core.logs import get_logger
 from meshnode.core.serialization import pack, unpack
 from meshnode.core.task_context import tool_depth
 from meshnode.core.tracebacks import redacted_fault
@@ -70,7 +70,7 @@ class EcosystemTaskService(Protocol):
         ...
 
 
-log = structlog.get_logger("meshnode.ecosystems")
+log = get_logger("meshnode.ecosystems")
 
 STATUS_TIMEOUT_S = 3.0
 QUEUE = 1024  # queued runs per role; overflow goes to another node

@@ -6,6 +6,8 @@ import asyncio
 import io
 import json
 import logging
+import subprocess
+import sys
 from collections.abc import Iterator
 from typing import Any
 
@@ -17,6 +19,7 @@ from meshnode.core import logs
 from meshnode.core.logs import configure_logs, log_as_a_library, log_context
 from meshnode.core.text.redaction import HIDDEN
 from meshnode.core.tracing import SpanRecorder
+from tests.support.commands import ROOT
 
 
 class Terminal(io.StringIO):
@@ -77,7 +80,7 @@ def test_default_structlog_output_of_the_program_is_unchanged(
     assert "mine" in output
     assert "rows" in output
     assert "ours" not in output
-    assert "event='ours' seed='host-a:7700'" in caplog.text
+    assert "ours (seed='host-a:7700')" in caplog.text
     structlog.configure(processors=[structlog.processors.JSONRenderer()])
     structlog.get_logger().info("mine", rows=3)
     assert capsys.readouterr().out == '{"rows": 3, "event": "mine"}\n'
@@ -204,3 +207,22 @@ def test_a_record_forges_no_other_line() -> None:
     [line] = out.getvalue().splitlines()
     assert line.isprintable()
     assert "joined\\n12:00:00" in line
+
+
+def test_a_plain_line_is_redacted_and_escaped_and_has_no_context() -> None:
+    out, log = logged(form="plain")
+    with log_context(lambda _: {"term": 3}):
+        log.warning("seed\nunreachable", seed="host-a:7700", token="value-1")
+    assert out.getvalue() == f"warning: seed\\nunreachable (seed: host-a:7700, token: {HIDDEN})\n"
+
+
+def test_a_script_without_a_node_gets_only_plain_warnings_on_stderr() -> None:
+    script = "from meshnode.core.spill_buffer import log; log.info('chatter'); log.warning('disk full', rows=3)"
+    done = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=True)
+    assert done.stdout == ""
+    assert done.stderr == "warning: disk full (rows: 3)\n"
+
+
+def test_no_module_takes_its_logger_from_structlog_which_defaults_to_stdout() -> None:
+    found = [path for path in (ROOT / "meshnode").rglob("*.py") if "structlog.get_logger(" in path.read_text()]
+    assert found == [ROOT / "meshnode/core/logs.py"], "use meshnode.core.logs.get_logger"

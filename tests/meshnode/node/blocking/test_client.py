@@ -113,7 +113,7 @@ def test_error_is_logged_when_every_example_fails(caplog: pytest.LogCaptureFixtu
 def test_waiting_for_a_silent_seed_is_logged(caplog: pytest.LogCaptureFixture) -> None:
     with silent_seed() as (_, address), pytest.raises(meshnode.JoinError, match=address):
         meshnode.connect(address, join_timeout_s=1.5)
-    assert f"no seed has accepted this node yet; retrying' seeds='{address}'" in caplog.text
+    assert f"no seed has accepted this node yet; retrying (seeds='{address}'" in caplog.text
 
 
 def test_standalone_client_restores_its_variables(tmp_path: Path) -> None:
