@@ -1,4 +1,4 @@
-"""Reserves ports that a test cluster's node keeps across restarts."""
+"""Reserves ports that a local cluster's node keeps across restarts."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ _BASES = range(10_000, 20_000, 10)
 _ATTEMPTS = 200
 
 
-def reserve_ports(stack: ExitStack) -> int:
+def reserve_ports(stack: ExitStack, preferred: int | None = None) -> int:
     """Return a free base port. The port after the node's stays bound on `stack`, which keeps other clusters away."""
-    for _ in range(_ATTEMPTS):
-        base = secrets.choice(_BASES)
-        with suppress(OSError), ExitStack() as lock:
+    candidates = [secrets.choice(_BASES) for _ in range(_ATTEMPTS)]
+    for base in filter(None, [preferred, *candidates]):
+        with suppress(OSError, OverflowError), ExitStack() as lock:
             lock.enter_context(socket.socket()).bind(("127.0.0.1", base + _NODE_PORTS))
             with socket.socket(type=socket.SOCK_DGRAM) as gossip:
                 gossip.bind(("127.0.0.1", base))

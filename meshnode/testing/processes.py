@@ -18,7 +18,12 @@ READY_TIMEOUT_S = 120.0
 COMMAND = (sys.executable, "-m", "meshnode")
 
 
-def spawn_node(
+def spawn_node(name: str, arguments: Sequence[str], log: Path, ready_file: Path, **options: Any) -> dict[str, Any]:
+    """Run `meshnode start`, with the options of `spawn_server`."""
+    return spawn_server(name, ["start", "--name", name, *arguments], log, ready_file, **options)
+
+
+def spawn_server(
     name: str,
     arguments: Sequence[str],
     log: Path,
@@ -27,9 +32,9 @@ def spawn_node(
     environment: Mapping[str, str] | None = None,
     folder: Path | None = None,
 ) -> dict[str, Any]:
-    """Run `meshnode start` in a session of its own, without waiting for it."""
+    """Run a command that takes --ready-file in a session of its own, without waiting for it."""
     ready_file.unlink(missing_ok=True)
-    command = [*COMMAND, "start", "--name", name, "--ready-file", str(ready_file), *arguments]
+    command = [*COMMAND, *arguments, "--ready-file", str(ready_file.absolute())]
     process = spawn(command, log, environment, folder)
     process.returncode = 0  # `is_alive` reaps it, so Popen must neither wait for it nor warn
     return {

@@ -24,6 +24,7 @@ from meshnode.cli.connection.flags import mesh_options
 from meshnode.cli.connection.http_client import get, post
 from meshnode.cli.connection.mesh_connection import MeshConnection
 from meshnode.core.host.join_settings import resolve_node_path
+from meshnode.core.host.local_cluster import running_cluster_nodes
 from meshnode.core.host.node_registry import running
 from meshnode.core.host.saved_mesh import load_saved_mesh
 from meshnode.core.text.counts import counted
@@ -38,9 +39,12 @@ ROTATE_TIMEOUT_S = 180.0  # longer than all steps of a rotation may take
 def _or_saved_key(context: click.Context, parameter: click.Parameter, path: Path | None) -> Path:
     if path is not None:
         return path
-    if (saved := load_saved_mesh()) is None:
-        raise click.MissingParameter(ctx=context, param=parameter)
-    return saved.key_file
+    if (saved := load_saved_mesh()) is not None:
+        return saved.key_file
+    for node in running_cluster_nodes():
+        if node["key_file"]:
+            return Path(node["key_file"])
+    raise click.MissingParameter(ctx=context, param=parameter)
 
 
 key_file_option = click.option(

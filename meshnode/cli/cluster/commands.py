@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import shlex
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -13,6 +14,11 @@ from meshnode.cli.connection.http_client import get
 from meshnode.core.host.saved_mesh import load_saved_mesh
 from meshnode.core.text.counts import counted
 from meshnode.errors import MeshError
+
+if TYPE_CHECKING:
+    from meshnode.cli.cluster.setup import Setup
+
+DEFAULT_NODES = 3
 
 docker_option = click.option("--docker", "in_docker", is_flag=True, help="Use containers instead of processes.")
 project_option = click.option(
@@ -29,7 +35,23 @@ def cluster() -> None:
 
 
 @cluster.command()
-@click.option("-n", "--nodes", "count", metavar="N", type=click.IntRange(1, 64), default=3, help="How many nodes [3].")
+@click.option(
+    "-n",
+    "--nodes",
+    "count",
+    metavar="N",
+    type=click.IntRange(1, 64),
+    help="How many nodes [3, or more if the cluster has more].",
+)
+@click.option("--accept-apps", is_flag=True, help="Run jobs and pushed apps, as you.")
+@click.option(
+    "--provider",
+    "providers",
+    metavar="VENDOR",
+    multiple=True,
+    help="Offer all of a vendor's models, with the key in its usual variable; repeatable.",
+)
+@click.option("--stand-in", is_flag=True, help="Offer the built-in stand-in model in place of OpenAI's models.")
 @click.option("--app", metavar="MODULE:ATTR", help="The app each node runs, from the current directory.")
 @click.option("--workers", metavar="N", type=int, help="Worker processes of each node [1].")
 @click.option(
@@ -43,39 +65,40 @@ def cluster() -> None:
     "--data-dir",
     metavar="DIR",
     type=click.Path(path_type=Path),
-    help="Store each node's state in DIR/NAME. By default nothing is persisted.",
+    help="Keep each node's state in DIR/NAME. By default `down` deletes it.",
 )
 @docker_option
 @click.option("--image", metavar="IMAGE", default="meshnode", help="With --docker: the image to run [meshnode].")
 @project_option
 @json_option
-def up(
-    count: int,
-    app: str | None,
-    workers: int | None,
-    port: int,
-    data_dir: Path | None,
-    in_docker: bool,
-    image: str,
-    project: str,
-    as_json: bool,
-) -> None:
+def up(count: int | None, in_docker: bool, image: str, project: str, as_json: bool, **given: Any) -> None:
     """Start nodes until N are running.
 
-    Running nodes are left alone.
+    A node that has died returns with its data and flags. Running nodes restart only if --accept-apps, --provider,
+    --stand-in or a provider's key is new; with any of these, the cluster has a mesh key.
     """
-    from meshnode.cli.cluster import processes as cluster_processes
+    from meshnode.cli.cluster import launch
     from meshnode.testing import containers as cluster_containers
 
-    if in_docker and data_dir is not None:
+    flags = launch.Flags(**given)
+    if in_docker and flags.data_dir is not None:
         raise click.UsageError("--data-dir is for processes; a container keeps its state in a volume until `down`")
+    if in_docker and (flags.accept_apps or flags.providers or flags.stand_in):
+        raise click.UsageError(
+            "--accept-apps, --provider and --stand-in are for processes; for containers with jobs and a model, run "
+            "docker/up in meshnode's checkout"
+        )
+    count = count or max(DEFAULT_NODES, len(_nodes(in_docker, project)))
     if in_docker:
         docker_project = cluster_containers.DockerProject(project)
-        nodes, started = cluster_containers.up(docker_project, count, image=image, app=app, workers=workers, port=port)
+        nodes, started = cluster_containers.up(
+            docker_project, count, image=image, app=flags.app, workers=flags.workers, port=flags.port
+        )
         hints = _container_hints(docker_project, nodes, image)
     else:
-        nodes, started = cluster_processes.up(count, app=app, workers=workers, data_dir=data_dir, port=port)
-        hints = _process_hints(nodes, _first_program(nodes))
+        setup, started = launch.up(count, flags)
+        nodes = _nodes(in_docker, project)
+        hints = _process_hints(nodes, _first_program(nodes), setup)
     if as_json:
         print_json(nodes)
         return
@@ -94,7 +117,7 @@ def up(
 def down(in_docker: bool, project: str, as_json: bool) -> None:
     """Stop every node that `up` started.
 
-    A node that does not stop by itself is killed after a while.
+    It deletes their state, unless that is in a --data-dir. A node that does not stop by itself is killed after a while.
     """
     from meshnode.cli.cluster import processes as cluster_processes
     from meshnode.testing import containers as cluster_containers
@@ -118,8 +141,10 @@ def down(in_docker: bool, project: str, as_json: bool) -> None:
 def status(in_docker: bool, project: str, as_json: bool) -> None:
     """List the nodes that `up` started.
 
-    Exit 1 if one of them has died.
+    Exit 1 if one of them, or the stand-in model, has died.
     """
+    from meshnode.cli.cluster.processes import has_stand_in_died
+
     nodes = _nodes(in_docker, project)
     if as_json:
         print_json(nodes)
@@ -127,7 +152,12 @@ def status(in_docker: bool, project: str, as_json: bool) -> None:
         print_table(tuple(nodes[0]), (tuple(node.values()) for node in nodes))
     else:
         print_status(f"no cluster is up; start one: meshnode cluster up -n 3{' --docker' if in_docker else ''}")
-    if any(node["state"] != "running" for node in nodes):
+    dead = [node["name"] for node in nodes if node["state"] != "running"]
+    if not in_docker and has_stand_in_died():
+        dead.append("the stand-in model")
+    if dead:
+        flags = f"{' --docker' if in_docker else ''}{_flag('project', project, 'meshnode')}"
+        print_status(f"to start {', '.join(dead)} again: meshnode cluster up -n {len(nodes)}{flags}")
         click.get_current_context().exit(1)
 
 
@@ -172,27 +202,39 @@ def _nodes(in_docker: bool, project: str) -> list[dict[str, Any]]:
     )
 
 
-def _process_hints(nodes: list[dict[str, Any]], program: str | None) -> dict[str, str]:
-    first, last = nodes[0]["name"], nodes[-1]["name"]
-    needed = "" if program else "    # needs an --app; `meshnode init` writes a small one"
-    node = "" if load_saved_mesh() is None else f" --node {first}"  # a saved mesh takes precedence over the cluster
-    return {
-        "dashboard": f"http://{nodes[0]['http']}/",
+def _process_hints(nodes: list[dict[str, Any]], program: str | None, setup: Setup) -> dict[str, str]:
+    first = nodes[0]
+    key = f" --mesh-key {shlex.quote(setup.key_file)}" if setup.key_file else ""
+    join = f" --seed {first['gossip']}{key}"
+    # A saved mesh takes precedence over the cluster.
+    node = "" if load_saved_mesh() is None else f" --node {first['name']}"
+    hints = {
+        "dashboard": f"http://{first['http']}/",
         "members": f"meshnode members{node}",
         "set": f"meshnode vars register temperature float 0.7{node}",
         "read": f"meshnode vars get temperature{node}",
-        "call": f"meshnode call METHOD ARGS-JSON --on {last} --node {first}    # a handler of your --app",
-        "one more": f"meshnode start --port 0 --seed {nodes[0]['gossip']}",
+        "one more": f"meshnode start --port 0{join}",
         "logs": "meshnode cluster logs -f",
         "stop": "meshnode cluster down",
-        # The suggested next command comes last. Without --node, it uses any node of the cluster.
-        "evaluate": f"meshnode eval {program or 'PROGRAM'} DATA.jsonl --metric exact{node}{needed}",
     }
+    again = f"meshnode cluster up{f' -n {len(nodes)}' if len(nodes) < DEFAULT_NODES else ''}"
+    if setup.stand_in_port:
+        hints["real models"] = f"{again} --provider openai    # until then, the stand-in responds for them"
+    elif not setup.providers:
+        hints["add a model"] = f"{again} --stand-in    # or with your API key, --provider openai"
+    # The suggested next command comes last.
+    if setup.accept_apps:
+        hints["run a job"] = f"meshnode submit{node} SCRIPT"
+        hints["select demos"] = f"meshnode demos select PROGRAM DATA --app app:app{join if node else ''}"
+    else:
+        hints["allow jobs"] = f"{again} --accept-apps"
+    if program is not None:
+        hints["evaluate"] = f"meshnode eval {program} DATA.jsonl --metric exact{node}"
+    return hints
 
 
 def _first_program(nodes: list[dict[str, Any]]) -> str | None:
     """The first of the mesh's programs, if it has any."""
-
     programs = get(nodes[0]["http"], "/programs")
     return programs[0]["name"] if programs else None
 

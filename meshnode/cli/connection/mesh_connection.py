@@ -17,8 +17,18 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from meshnode.cli.common.output import print_status
+from meshnode.cli.common.warning_output import print_warning
 from meshnode.core.host import join_settings
-from meshnode.core.host.node_registry import LocalNode, find, find_any, running, running_elsewhere
+from meshnode.core.host.local_cluster import cluster_apart_from
+from meshnode.core.host.node_registry import (
+    LocalNode,
+    are_one_mesh,
+    find,
+    find_any,
+    my_nodes,
+    running,
+    running_elsewhere,
+)
 from meshnode.core.host.saved_mesh import load_saved_mesh
 from meshnode.errors import JoinError, MeshError, Unreachable
 from meshnode.recovery import Reason
@@ -71,12 +81,12 @@ class MeshConnection:
 
     def any_node(self) -> LocalNode:
         """Return a node for a mesh-wide request. Raises MeshError."""
-        return self._temporary_client() if self.is_temporary else find_any(self.node)
+        return self._temporary_client() if self.is_temporary else self._noting_cluster(find_any(self.node))
 
     def own_node(self) -> LocalNode:
         """Return the node for a request that only it can serve: the named or local one, or the seed if it is local."""
         if not self.is_temporary:
-            return find(self.node)
+            return self._noting_cluster(find(self.node))
         if not self.seeds:
             why = running_elsewhere() or "this machine's node is stopped; start it: meshnode up"
             raise MeshError(why, reason=Reason.NO_LOCAL_NODE)
@@ -103,12 +113,12 @@ class MeshConnection:
             print_status("this machine's node is stopped, so another member responds; `meshnode up` starts it")
         return client, host
 
-    def saved_mesh_node(self) -> LocalNode | None:
-        """Return a node of the saved mesh, for a command that can do without it. Warns if it is unreachable."""
-        if (saved := load_saved_mesh()) is None:
-            return None
+    def optional_node(self) -> LocalNode | None:
+        """Return a node of this machine's mesh, for a command that can do without it. Warns if it is unreachable."""
         if not self.is_temporary:
-            return next((node for node in running() if node.mesh_id == saved.mesh_id), None)
+            return self.any_node() if are_one_mesh(my_nodes()) else None
+        if load_saved_mesh() is None:
+            return None
         try:
             return self._temporary_client(join_timeout_s=OPTIONAL_JOIN_TIMEOUT_S)
         except (JoinError, Unreachable) as error:
@@ -124,28 +134,35 @@ class MeshConnection:
 
         Inside a job it is a client, so that the job pays for its work.
         """
-        return self._config({"seeds": _job_seeds() or None})
+        config = self._config({"seeds": _job_seeds() or None})
+        return config.model_copy(update={"seeds": config.seeds})  # as if given, so that the node knows it is meant
 
     def optional_mesh_config(self, *, use_local_nodes: bool) -> Config:
-        """Configure a temporary node that is a client if there is a mesh to join, and standalone otherwise."""
+        """Configure a temporary node that is a client if there is a mesh to join, and standalone otherwise.
+
+        use_local_nodes: a running node's mesh is required, for its limits. Otherwise it is joined as by `connect`.
+        """
         if self.no_mesh:
             return self.standalone_config()
         if self.is_explicit or (use_local_nodes and running()):
             return self.client_config()
         standalone = self.standalone_config()
-        if standalone.seeds or (saved := join_settings.settings_for_saved_mesh()) is None:
-            return standalone
-        if not saved["seeds"]:
-            print_status(f"warning: continuing without the mesh: {join_settings.why_no_seed()}")
-            return standalone
-        return self._config(saved)
+        mesh = {} if standalone.seeds else join_settings.settings_for_my_mesh(print_warning)
+        return self._config(mesh) if mesh else standalone
+
+    def _noting_cluster(self, node: LocalNode) -> LocalNode:
+        """Return the chosen node, after a warning if it was preferred to a local cluster."""
+        cluster = cluster_apart_from(node.mesh_id) if self.node is None else None
+        if cluster is not None:
+            print_warning(f"{join_settings.USING_SAVED_MESH}; for the cluster, add --node {cluster['name']}")
+        return node
 
     @cached_property
     def _mesh_settings(self) -> dict[str, Any]:
         if self.seeds:
             return {"seeds": self.seeds}
         if not self.is_temporary:
-            return join_settings.settings_for_node(find_any(self.node))
+            return join_settings.settings_for_node(self.any_node())
         saved = join_settings.settings_for_saved_mesh() or {"seeds": _job_seeds()}
         if not saved["seeds"]:
             raise Unreachable(join_settings.why_no_seed())

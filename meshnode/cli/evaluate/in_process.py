@@ -21,7 +21,6 @@ from meshnode.cli.evaluate.execution import Examples, OnRow, ProgramClient
 from meshnode.cli.evaluate.progress import progress_bar
 from meshnode.cli.runs.resume_hint import with_resume_hint
 from meshnode.core.config.node import Config
-from meshnode.core.host.node_registry import running
 from meshnode.core.logs import configure_logs
 from meshnode.core.run_warnings import listen_for_warnings
 from meshnode.core.text.json_text import to_json
@@ -52,16 +51,14 @@ class InProcessProgramClient(ProgramClient):
         self.config = config
         self._placement: dict[str, Any] = {"distributed": False} if runs_here else {}
         self._scan = cache(_scan)  # once for all variants
-        self._leaves_hosts_idle = False
+        self._leaves_hosts_idle = runs_here
 
     @classmethod
     def for_flags(cls, node: MeshConnection) -> InProcessProgramClient:
-        """Return the client of an attached run. An app runs here, and uses the saved mesh for models and variables."""
+        """Return the client of an attached run. An app runs here, and uses the mesh's models and variables."""
         config = node.client_config() if node.app is None else node.optional_mesh_config(use_local_nodes=False)
         runs_here = node.app is not None and not node.seeds and config.role == "client"
-        client = cls(config, runs_here=runs_here)
-        client._leaves_hosts_idle = runs_here or (not config.seeds and not node.no_mesh and bool(running()))
-        return client
+        return cls(config, runs_here=runs_here)
 
     @classmethod
     def for_detached_runs(cls, node: MeshConnection) -> InProcessProgramClient:

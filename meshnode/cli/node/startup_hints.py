@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 
+from meshnode.core.host.local_cluster import running_cluster_nodes
 from meshnode.core.host.node_registry import LocalNode
 from meshnode.core.host.setup_advice import uses_up
 from meshnode.errors import ConfigError
@@ -15,7 +16,8 @@ def startup_warnings(
 ) -> Iterator[str]:
     """Yield warnings about likely mistakes, given the mesh's members and the local nodes."""
     others = [member for member in members if member.node_id != me.node_id and member.state == "alive"]
-    other_local = [node for node in local_nodes if node.node_id != me.node_id]
+    in_cluster = [node["node_id"] for node in running_cluster_nodes()]  # the node itself has warned of those
+    other_local = [node for node in local_nodes if node.node_id not in (me.node_id, *in_cluster)]
     if not others and (in_other_mesh := [node for node in other_local if node.mesh_id != mesh_id]):
         yield (
             f"this node is in a mesh of its own; to join the local node {in_other_mesh[0].name}, start it with "

@@ -15,6 +15,7 @@ from meshnode.cli.common.output import print_status
 from meshnode.cli.connection.http_client import NodeTarget, get
 from meshnode.cli.connection.mesh_connection import MeshConnection
 from meshnode.core.host.node_registry import LocalNode, running
+from meshnode.core.host.saved_mesh import load_saved_mesh
 from meshnode.errors import InvalidInput, MeshError, Unreachable
 
 if TYPE_CHECKING:
@@ -96,7 +97,7 @@ def _load(run: str, url: str | None, node: MeshConnection | None) -> StoredRun:
     if node is not None and node.is_explicit:
         return load(run, runs=url, node=node.any_node())
     # `load` itself searches the meshes of running nodes, but it cannot find a temporary client.
-    if url is not None or node is None or not node.is_temporary or (client := node.saved_mesh_node()) is None:
+    if url is not None or node is None or not node.is_temporary or (client := node.optional_node()) is None:
         return load(run, runs=url)
     try:
         return load(run, node=client)
@@ -110,8 +111,15 @@ def newest_runs(limit: int, url: str | None, node: MeshConnection) -> list[Run]:
 
     if node.is_explicit:
         return newest(limit, runs=url, node=node.any_node())
-    member = node.saved_mesh_node() if url is None else None
-    if member is not None and not node.is_temporary and not os.environ.get("MESHNODE_RUNS"):
+    member = node.optional_node() if url is None else None
+    saved = None if member is None else load_saved_mesh()
+    if (
+        saved
+        and member
+        and not node.is_temporary
+        and member.mesh_id == saved.mesh_id
+        and not os.environ.get("MESHNODE_RUNS")
+    ):
         with suppress(Unreachable):  # it lists this machine's store too, which saves loading the database library
             return newest(limit, node=member)
     found = newest(limit, runs=url)

@@ -13,6 +13,7 @@ import click
 
 from meshnode.cli.common.options import json_option
 from meshnode.cli.common.output import print_json, print_pairs, print_status
+from meshnode.cli.common.warning_output import print_warning
 from meshnode.cli.connection.http_client import get
 from meshnode.cli.node.leaving import force_option, refuse_if_runs_are_stored, retire
 from meshnode.cli.setup.background import (
@@ -36,7 +37,8 @@ from meshnode.cli.setup.settings import (
 )
 from meshnode.core.addresses import has_port, join_address, split_address
 from meshnode.core.host.inherited_settings import MESH_WIDE_SETTINGS
-from meshnode.core.host.node_registry import LocalNode, running_elsewhere
+from meshnode.core.host.local_cluster import cluster_apart_from
+from meshnode.core.host.node_registry import LocalNode, has_cluster, running_elsewhere
 from meshnode.core.host.saved_mesh import SavedMesh, load_saved_mesh, mesh_directory
 from meshnode.core.host.setup_advice import free_base_port
 from meshnode.core.host.user_directories import unix_user
@@ -49,6 +51,7 @@ if TYPE_CHECKING:
 C = TypeVar("C", bound=Callable[..., Any])
 
 _VOTE_S = 5.0
+_CLUSTER_DOWN = "`meshnode cluster down` stops the local cluster"
 _ALL_FLAGS = "It also takes the other flags of `meshnode start`."
 _client_option = click.option(
     "--client", is_flag=True, help="Only submit work and use models, as on a laptop. Nothing runs here."
@@ -101,7 +104,12 @@ def restart(as_json: bool) -> None:
     It first finishes its tasks, and then starts as `meshnode up` would start it, with the installed meshnode.
     """
     if (before := _load()) is None:
-        raise MeshError("no mesh is saved here, so there is no node to restart; `meshnode up` starts one")
+        advice = (
+            "`meshnode cluster up` restarts the local cluster's dead nodes"
+            if has_cluster()
+            else "`meshnode up` starts one"
+        )
+        raise MeshError(f"no mesh is saved here, so there is no node to restart; {advice}")
     launch = _Launch.checked(before, {})
     launch.check_service()
     _start(launch, before, as_json=as_json)
@@ -237,7 +245,10 @@ def down(leave: bool, force: bool, as_json: bool) -> None:
     """
     saved = _load()
     if saved is None:
-        raise MeshError("no mesh is saved here, so there is no node to stop; `meshnode leave` stops one from `start`")
+        advice = _CLUSTER_DOWN if has_cluster() else "`meshnode leave` stops one from `start`"
+        raise MeshError(f"no mesh is saved here, so there is no node to stop; {advice}")
+    if has_cluster():
+        print_status(f"this stops only the node of `up` or `join`; {_CLUSTER_DOWN}")
     if (service := service_for(saved, install=False)) is not None:
         service.check_changeable()
     node = serving_node(saved)
@@ -385,6 +396,11 @@ def _report(
     accepts_apps = values["accept_apps"] is not None and not is_client
     models = sorted({one["model"] for one in get(node, "/models") if one["node_id"] == node.node_id})
     health = get(node, "/health")["components"]
+    if cluster_apart_from(node.mesh_id):
+        print_warning(
+            "this node is not in the local cluster, and commands and scripts now use its mesh; to return to the "
+            "cluster, run `meshnode down --leave`, and give --accept-apps or --provider to `meshnode cluster up`"
+        )
     if "name" in health:
         print_status(f"warning: {health['name']['problem']}")
     if any("cannot_relay" in part for part in health.values()):

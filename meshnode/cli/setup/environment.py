@@ -30,9 +30,10 @@ _AWS_IDENTITY = ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKE
 _SQLITE = "sqlite:///"
 
 
-def apply_saved_variables(saved: Mapping[str, str], unset: Collection[str] = ()) -> None:
+def apply_saved_variables(saved: Mapping[str, str], unset: Collection[str] = (), *, how_to_unset: str = "") -> None:
     """Add the saved variables that this shell lacks to the process's environment, and remove those in `unset`.
 
+    how_to_unset: advice in place of `meshnode up --unset`.
     Raises ConfigError if a vendor's key has changed, and it is unclear which server the new key is for.
     """
     shell, remembered = os.environ, {name: value for name, value in saved.items() if name not in unset}
@@ -52,9 +53,10 @@ def apply_saved_variables(saved: Mapping[str, str], unset: Collection[str] = ())
         bases = [name for name in vendor.base_variables if remembered.get(name)]
         has_base = any(name in shell for name in vendor.base_variables)
         if new is not None and shell[new] != remembered[old] and bases and not has_base:
+            advice = how_to_unset or f"run `meshnode up --unset {bases[0]}`"
             raise ConfigError(
                 f"{new} has changed, but this shell lacks the saved {bases[0]}, {hide_in_text(remembered[bases[0]])}; "
-                f"export that too, or to use the vendor's own URL, run `meshnode up --unset {bases[0]}`"
+                f"export that too, or to use the vendor's own URL, {advice}"
             )
         for name in (*(vendor.key_variables if new else ()), *(vendor.base_variables if has_base else ())):
             remembered.pop(name, None)  # or a saved synonym could take precedence

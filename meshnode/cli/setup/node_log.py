@@ -10,7 +10,8 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
-from meshnode.cli.common.output import print_line
+from meshnode.cli.common.output import print_line, print_status
+from meshnode.core.host.node_registry import has_cluster
 from meshnode.core.host.private_files import private_opener
 from meshnode.core.host.saved_mesh import SavedMesh, mesh_directory
 from meshnode.errors import ConfigError, MeshError
@@ -72,8 +73,14 @@ def _lines_after(path: Path, offset: int) -> list[str]:
 def print_node_log(*, follow: bool) -> None:
     """Print the log as text. follow: keep printing, also across restarts."""
     saved = SavedMesh(mesh_directory())  # a first `up` that failed has left only its log
+    of_cluster = "for the local cluster's: meshnode cluster logs"
     if not saved.log_file.exists():
-        raise MeshError("no node of `meshnode up` or `join` has a log here; for a job's output: meshnode logs last")
+        others = f"{of_cluster}; " if has_cluster() else ""
+        raise MeshError(
+            f"no node of `meshnode up` or `join` has a log here; {others}for a job's output: meshnode logs last"
+        )
+    if has_cluster():
+        print_status(f"this is the log of the node of `meshnode up` or `join`; {of_cluster}")
     for line in _lines(saved.log_file, follow=follow):
         for part in readable(line).split("\n"):
             print_line(part)

@@ -1,6 +1,7 @@
 """Operating system facilities: files, directories, locks and local sockets.
 
 node_registry       lets the command line find local nodes
+local_cluster       the running nodes of `meshnode cluster up`
 node_client         the client of a node's HTTP API
 inherited_settings  the settings that clients, jobs and joiners take over
 join_settings       how a client joins this machine's mesh

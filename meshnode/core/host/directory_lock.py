@@ -5,7 +5,6 @@ from __future__ import annotations
 import fcntl
 from pathlib import Path
 
-from meshnode.core.host.setup_advice import stop_holder
 from meshnode.errors import DirectoryInUse
 
 #: The node's lock, and the log's lock, which is the only one that release 0.1.0 takes.
@@ -16,6 +15,8 @@ def refuse_if_in_use(data_dir: Path) -> None:
     """Raise DirectoryInUse if a lock is held. Changes nothing."""
     for name in _LOCKS:
         if holder := lock_holder(data_dir / name):
+            from meshnode.core.host.setup_advice import stop_holder  # it imports this module through the registry
+
             raise DirectoryInUse(f"{data_dir}: in use by {holder}; {stop_holder()} choose another data directory")
 
 

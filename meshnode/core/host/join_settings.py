@@ -4,18 +4,82 @@ from __future__ import annotations
 
 import os
 import socket
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 from meshnode.core.addresses import join_address, split_address
 from meshnode.core.host.inherited_settings import HOST_SETTINGS
+from meshnode.core.host.local_cluster import cluster_apart_from, how_to_join
 from meshnode.core.host.node_client import get_json
-from meshnode.core.host.node_registry import LocalNode, running, running_elsewhere
+from meshnode.core.host.node_registry import (
+    CLUSTER_DIED,
+    LocalNode,
+    are_one_mesh,
+    has_cluster,
+    my_nodes,
+    running,
+    running_elsewhere,
+)
 from meshnode.core.host.saved_mesh import load_saved_mesh
 from meshnode.core.host.system_info import working_directory
-from meshnode.errors import MeshError
+from meshnode.errors import ConfigError, MeshError
 
 NODE_STOPPED = "this machine's node is stopped, and its mesh has no other node to contact; start it: meshnode up"
+USING_SAVED_MESH = "using the mesh of `meshnode up` or `join`, not the local cluster"
+_LOCAL_TIMEOUT_S = 10.0
+
+
+def settings_for_my_mesh(warn: Callable[[str], object], *, own_setting: str | None = None) -> dict[str, Any]:
+    """Return the settings with which code that can also run alone joins the mesh of `my_nodes`, or nothing.
+
+    It stays with a saved mesh whose node is stopped, if that has other members. Raises ConfigError.
+    warn: is told if the code will run apart from a mesh of this machine.
+    own_setting: the name of a setting with which the code may join only the saved mesh.
+    """
+    saved = settings_for_saved_mesh()
+    if saved is not None and saved["seeds"]:
+        cluster = cluster_beside_saved_mesh()
+        if cluster is not None:
+            warn(f"{USING_SAVED_MESH}; {how_to_join(cluster)}")
+        return saved
+    try:
+        # A node in this process may be waiting for this very thread.
+        nodes = [node for node in my_nodes() if node.pid != os.getpid()]
+    except (ConfigError, OSError):  # a process without a mesh needs no runtime directory
+        nodes = []
+    if nodes:
+        try:
+            return _settings_for_unsaved_mesh(nodes, own_setting)
+        except ConfigError as error:
+            warn(f"continuing without the mesh: {error}")
+    elif saved is not None or has_cluster():
+        warn(f"continuing without the mesh: {CLUSTER_DIED if has_cluster() else why_no_seed()}")
+    return {}
+
+
+def _settings_for_unsaved_mesh(nodes: list[LocalNode], own_setting: str | None) -> dict[str, Any]:
+    """Return the settings for the mesh of these local nodes. Raises ConfigError if it cannot be joined unasked."""
+    advice = f"to join {nodes[0].name}, give the seed {nodes[0].gossip}, and its key file if it has one"
+    if not are_one_mesh(nodes):
+        raise ConfigError(f"nodes of several meshes run on this machine; {advice}")
+    if own_setting is not None:
+        raise ConfigError(f"this process has its own {own_setting}; {advice}")
+    for node in nodes:
+        try:
+            needs_certificate = get_json(node, "/security", timeout_s=_LOCAL_TIMEOUT_S).get("certificates")
+            settings = settings_for_node(node)
+        except MeshError:
+            continue  # the node is stopping or busy
+        if needs_certificate:
+            raise ConfigError(f"its members need a certificate; {advice}")
+        return settings
+    raise ConfigError(f"{nodes[0].name} runs on this machine, but does not respond; see `meshnode doctor`")
+
+
+def cluster_beside_saved_mesh() -> dict[str, Any] | None:
+    """Return a running node of the local cluster, if another mesh is saved. Raises ConfigError."""
+    saved = load_saved_mesh()
+    return None if saved is None else cluster_apart_from(saved.mesh_id)
 
 
 def settings_for_saved_mesh() -> dict[str, Any] | None:

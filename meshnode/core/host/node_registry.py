@@ -34,6 +34,7 @@ from meshnode.core.host.saved_mesh import (
     mesh_directory,
 )
 from meshnode.core.host.user_directories import home
+from meshnode.core.text.suggestions import did_you_mean
 from meshnode.core.text.text_files import read_text
 from meshnode.errors import ConfigError, MeshError
 from meshnode.recovery import Reason
@@ -43,6 +44,8 @@ MAX_TOKEN = 16_384  # it must fit into the request headers
 SHARED_KEY_OFF = "off"
 CA_VARIABLE = "MESHNODE_TLS_CA_FILE"
 NO_NODE = "no node is running here; run `meshnode up` or `meshnode join TOKEN`, or start one: meshnode start"
+
+CLUSTER_DIED = "no node of the local cluster is running; `meshnode cluster up` starts them again"
 
 
 class LocalNode(NamedTuple):
@@ -124,7 +127,7 @@ def find(wanted: str | None) -> LocalNode:
     """
     nodes = running()
     if wanted is None:
-        matches = _of_default_mesh(nodes)
+        matches = my_nodes()
     elif ":" in wanted:
         return _at_address(wanted, nodes)
     else:
@@ -135,11 +138,14 @@ def find(wanted: str | None) -> LocalNode:
     if matches:
         raise MeshError(f"{len(matches)} nodes match: {listed}; pick one with --node NAME or --node HOST:HTTPPORT")
     if not nodes:
-        why = running_elsewhere() or NO_NODE
+        why = running_elsewhere() or (CLUSTER_DIED if has_cluster() else NO_NODE)
         if hosts := _other_hosts():
             why += f"; nodes were also started on {', '.join(hosts)}, which only commands there can use"
         raise MeshError(why if wanted is None else f"no node named {wanted!r}: {why}", reason=Reason.NO_LOCAL_NODE)
-    raise MeshError(f"no node named {wanted!r} is running here; running nodes: {listed}")
+    if any(node["name"] == wanted for node in cluster_record().get("nodes", ())):
+        raise MeshError(f"{wanted} is not running; `meshnode cluster up` starts it again")
+    suggestion = did_you_mean(str(wanted), filter(None, (node.name for node in nodes)), end=" ")
+    raise MeshError(f"no node named {wanted!r} is running here; {suggestion}running nodes: {listed}")
 
 
 def running_elsewhere() -> str | None:
@@ -168,26 +174,56 @@ def _other_hosts() -> list[str]:
 
 def find_any(wanted: str | None) -> LocalNode:
     """Pick a node for a mesh-wide request: any local node if all are in one mesh, otherwise as in `find`."""
-    nodes = _of_default_mesh(running()) if wanted is None else []
-    meshes = {node.mesh_id for node in nodes}
-    return nodes[0] if len(meshes) == 1 and None not in meshes else find(wanted)
+    nodes = my_nodes() if wanted is None else []
+    return nodes[0] if are_one_mesh(nodes) else find(wanted)
 
 
-def _of_default_mesh(nodes: list[LocalNode]) -> list[LocalNode]:
+def my_nodes() -> list[LocalNode]:
+    """Return the nodes that commands and scripts use by default: the saved mesh's if any runs, and otherwise all."""
+    nodes = running()
     saved = load_saved_mesh() if len(nodes) > 1 else None
     return [node for node in nodes if saved is not None and node.mesh_id == saved.mesh_id] or nodes
 
 
-def runtime_dir() -> Path:
-    """Return the runtime directory, creating it if needed. Raises ConfigError if it cannot be made private."""
+def are_one_mesh(nodes: list[LocalNode]) -> bool:
+    """Return whether there are nodes, and all are known to be in the same mesh."""
+    meshes = {node.mesh_id for node in nodes}
+    return len(meshes) == 1 and None not in meshes
+
+
+def cluster_file() -> Path:
+    """Return the path of the local cluster's record. If another host has taken the usual one, this host has its own."""
+    usual = _runtime_path() / "cluster.json"
+    own = usual.parent / f"cluster-on-{origin()['host']}" / usual.name
+    nodes = {path: (read_private(path) or {}).get("nodes", ()) for path in (usual, own)}
+    is_taken = any("host" in node and not is_from_this_host(node) for node in nodes[usual])
+    return own if nodes[own] or is_taken else usual
+
+
+def cluster_record() -> dict[str, Any]:
+    """Return what `meshnode cluster up` has recorded, which may be nothing. It creates no directory."""
+    try:
+        return read_private(cluster_file()) or {}
+    except ConfigError:  # this user has no home directory
+        return {}
+
+
+def has_cluster() -> bool:
+    """Return whether a local cluster is up, even if its nodes have died."""
+    return bool(cluster_record().get("nodes"))
+
+
+def _runtime_path() -> Path:
     given = os.environ.get("MESHNODE_RUNTIME_DIR")
     xdg = os.environ.get("XDG_RUNTIME_DIR")
     if given:
-        path = Path(given)
-    elif xdg and os.access(xdg, os.W_OK):
-        path = Path(xdg) / "meshnode"
-    else:
-        path = cache_dir() / "run"
+        return Path(given)
+    return Path(xdg) / "meshnode" if xdg and os.access(xdg, os.W_OK) else cache_dir() / "run"
+
+
+def runtime_dir() -> Path:
+    """Return the runtime directory, creating it if needed. Raises ConfigError if it cannot be made private."""
+    path = _runtime_path()
     try:
         path.mkdir(mode=0o700, parents=True, exist_ok=True)
         found = path.stat()

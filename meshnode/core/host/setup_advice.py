@@ -2,14 +2,17 @@
 
 A node of `meshnode up` or `join` has saved flags and usually no settings file, so its advice is a command to run. A
 node of `meshnode start`, or one inside a program, is started again by whoever runs it. Advice about other hosts assumes
-that they are run like this one.
+that they are run like this one. A local cluster takes a few of the flags with `meshnode cluster up`.
 """
 
 from __future__ import annotations
 
+import re
 from contextlib import suppress
 from typing import Literal
 
+from meshnode.core.host.local_cluster import cluster_apart_from, is_cluster_node, running_cluster_nodes
+from meshnode.core.host.node_registry import my_nodes
 from meshnode.core.host.saved_mesh import load_saved_mesh
 from meshnode.core.text.section_names import model_section
 from meshnode.errors import ConfigError
@@ -37,16 +40,25 @@ def note_started_by_hand() -> None:
 def uses_up() -> bool:
     """Return whether this process is the node of `meshnode up` or `join`, or runs on a machine that has one."""
     with suppress(ConfigError):
-        return not _is_started_by_hand and load_saved_mesh() is not None
+        return not _is_started_by_hand and load_saved_mesh() is not None and not _uses_cluster()
+    return False
+
+
+def _uses_cluster() -> bool:
+    """Return whether this process is a node of the local cluster, or uses that cluster by default."""
+    if _is_started_by_hand:
+        return is_cluster_node()
+    with suppress(ConfigError):
+        return bool(running_cluster_nodes()) and not any(cluster_apart_from(node.mesh_id) for node in my_nodes())
     return False
 
 
 def start_with(flags: str, subject: Subject = "it") -> str:
     """Return how to give a node flags of `meshnode start`."""
-    if not uses_up():
-        return f"start {subject} with {flags}"
-    flags = flags.replace("--mesh-key FILE ", "").replace("--accept-apps DIR", "--accept-apps")  # `up` provides both
-    return f"run `meshnode up {flags}` {_WHERE[subject]}"
+    short = flags.replace("--mesh-key FILE ", "").replace("--accept-apps DIR", "--accept-apps")  # `up` provides both
+    if re.fullmatch(r"--accept-apps|--provider \w+", short) and _uses_cluster():
+        return f"run `meshnode cluster up {short}`"
+    return f"run `meshnode up {short}` {_WHERE[subject]}" if uses_up() else f"start {subject} with {flags}"
 
 
 def restart(subject: Subject = "the node") -> str:
@@ -66,6 +78,8 @@ def add_node() -> str:
 
 def offer_models(vendor: str = "openai") -> str:
     """Return how to give a mesh its first model."""
+    if _uses_cluster():
+        return f"{start_with(f'--provider {vendor}')}, or without an API key, `meshnode cluster up --stand-in`"
     if uses_up():
         return f"{start_with(f'--provider {vendor}', 'one')}, or for your own server, `meshnode up --model NAME=URL`"
     return f"start one with --model NAME=URL, --provider {vendor} or --models FILE"
@@ -75,12 +89,16 @@ def correct_key(key_env: str | None, key_file: str | None) -> str:
     """Return how to replace an API key that a model server has rejected."""
     if key_file is not None:
         return f"correct the key in {key_file} on that node, then run `meshnode models reload` there"
+    if _uses_cluster():
+        return f"export the right {key_env}, then run `meshnode cluster up`"
     then = "run `meshnode up` there" if uses_up() else "restart the node"
     return f"export the right {key_env} on that node's machine, then {then}"
 
 
 def correct_unknown_key(node: str, section: str) -> str:
     """Return how to replace a rejected API key whose source only its node knows."""
+    if _uses_cluster():
+        return correct_key("API key", None)
     if not uses_up():
         return f"correct key_file or key_env in {section}"
     return f"export the right one on {node}, or correct its key file, then run `meshnode up` there"

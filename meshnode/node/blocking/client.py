@@ -15,15 +15,16 @@ import msgspec
 import structlog
 
 from meshnode.core.config.node import Config
-from meshnode.core.host.join_settings import settings_for_saved_mesh, why_no_seed
-from meshnode.core.host.node_registry import LocalNode, running
+from meshnode.core.host.inherited_settings import MESH_WIDE_SETTINGS
+from meshnode.core.host.join_settings import settings_for_my_mesh
+from meshnode.core.host.local_cluster import cluster_apart_from, runs_apart
 from meshnode.core.run_warnings import RunWarnings, active_warnings
 from meshnode.core.runtime.event_loop import new_loop
 from meshnode.core.runtime.green_threads import require_real_threads
 from meshnode.core.runtime.loop_thread import LoopThread, call_now
 from meshnode.core.runtime.streams import BlockingStream
 from meshnode.detached.blocking_api import BlockingDetachedRuns
-from meshnode.errors import AppError, ConfigError, InvalidInput, MeshTimeout, Unreachable
+from meshnode.errors import AppError, InvalidInput, MeshTimeout, Unreachable
 from meshnode.evaluation.dataset import Examples
 from meshnode.evaluation.options import EvaluateOptions
 from meshnode.evaluation.promoted_state import promotion_for_run
@@ -72,6 +73,11 @@ if TYPE_CHECKING:
 log = structlog.get_logger("meshnode")
 
 LEADER_TIMEOUT_S = 5.0
+
+#: With one of these, `connect` joins no mesh that its seeds do not name.
+_OWN_NODE_SETTINGS = ("key_file", "data_dir", "role")
+#: With one of these, it joins only the saved mesh. Another may reject it, or lack a key to protect its models.
+_OWN_MESH_SETTINGS = (*MESH_WIDE_SETTINGS, "port", "insecure", "providers", "models", "models_file", "model_urls")
 
 
 class BlockingMesh:
@@ -472,8 +478,9 @@ def connect(*seeds: str, app: App | str | None = None, **settings: Any) -> Block
     seeds: gossip addresses (HOST:PORT). app: an App or its location ("app:app"); its programs run locally if no node
     has them. settings: `Config` fields. Inside a job, no seeds are needed, and hosts run the app from its files.
 
-    Without seeds, it joins the mesh saved by `meshnode up` or `meshnode join`. If there is none, or with `seeds=()` or
-    a `key_file`, `data_dir` or `role` of its own, this process is a mesh by itself.
+    Without seeds, it joins this machine's mesh: the one saved by `meshnode up` or `meshnode join`, or else that of the
+    running nodes, such as a local cluster. If there is none, or with `seeds=()` or a `key_file`, `data_dir` or `role`
+    of its own, this process is a mesh by itself.
 
     Raises JoinError if no seed responds within `join_timeout_s`, and ConfigError if gevent has patched threads.
     """
@@ -484,28 +491,16 @@ def connect(*seeds: str, app: App | str | None = None, **settings: Any) -> Block
     if seeds or "seeds" in settings:
         settings["seeds"] = seeds or settings["seeds"]
     elif not is_in_job():  # a job's variables name its mesh
-        is_own_node = not settings.keys().isdisjoint(("key_file", "data_dir", "role"))
-        settings = {"seeds": (), **({} if is_own_node else _saved_mesh_settings()), **settings}
+        settings = {"seeds": (), **_my_mesh_settings(settings), **settings}
     return BlockingMesh(Config(**{"port": 0, "role": "client", "http": False, **settings}), app)
 
 
-def _saved_mesh_settings() -> dict[str, Any]:
-    saved = settings_for_saved_mesh()
-    if saved is not None and not saved["seeds"]:
-        log.warning(f"continuing without the mesh: {why_no_seed()}")
-    elif saved is None and (nodes := _local_nodes()):
-        log.warning(
-            f"this process is a mesh by itself, with its own variables, although {nodes[0].name} runs on this machine; "
-            f'to join that node, write connect("{nodes[0].gossip}"), with key_file= if its mesh has a key'
-        )
-    return saved if saved is not None and saved["seeds"] else {}
-
-
-def _local_nodes() -> list[LocalNode]:
-    try:
-        return running()
-    except (ConfigError, OSError):  # a process without a mesh needs no runtime directory
-        return []
+def _my_mesh_settings(given: Mapping[str, Any]) -> dict[str, Any]:
+    if not given.keys().isdisjoint(_OWN_NODE_SETTINGS):
+        if cluster := cluster_apart_from(None):
+            log.warning(runs_apart(cluster))
+        return {}
+    return settings_for_my_mesh(log.warning, own_setting=next(filter(given.get, _OWN_MESH_SETTINGS), None))
 
 
 async def _start(config: Config, app: App | None) -> Node:

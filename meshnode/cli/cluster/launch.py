@@ -1,0 +1,191 @@
+"""Starts a local cluster as detached processes. A node that died returns with its data, ports and flags."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Sequence
+from contextlib import ExitStack, suppress
+from dataclasses import asdict, dataclass
+from pathlib import Path
+from typing import Any
+
+from meshnode.cli.cluster.processes import stop
+from meshnode.cli.cluster.record import ClusterRecord, Process, locked_record
+from meshnode.cli.cluster.setup import KEY_FILE, Setup
+from meshnode.cli.common.output import print_status
+from meshnode.cli.common.warning_output import print_warning
+from meshnode.cluster.security.keyfile import KeyFile, make_key, save_keys
+from meshnode.core.host.detached_process import wait_until
+from meshnode.core.host.node_client import get_json
+from meshnode.core.host.node_registry import running
+from meshnode.errors import ConfigError, MeshError
+from meshnode.testing.ports import reserve_ports
+from meshnode.testing.processes import is_alive, spawn_node, spawn_server, wait_ready
+
+FORMING_S = 20.0
+_STATUS_S = 3.0
+_STAND_IN = "stand-in"
+
+
+@dataclass(frozen=True)
+class Flags:
+    """The flags of `cluster up`. port: the first node's base port, or 0 for a free one."""
+
+    app: str | None
+    workers: int | None
+    port: int
+    data_dir: Path | None
+    accept_apps: bool
+    providers: Sequence[str]
+    stand_in: bool
+
+    def for_nodes(self) -> dict[str, Any]:
+        """Return the given flags that each node remembers for itself."""
+        given: dict[str, Any] = {"app": self.app, "folder": os.getcwd()} if self.app else {}
+        return given if self.workers is None else given | {"workers": self.workers}
+
+
+def up(count: int, flags: Flags) -> tuple[Setup, int]:
+    """Start nodes until `count` are running. Returns their setup and the number started. Raises MeshError."""
+    with locked_record() as record, ExitStack() as ports:
+        _choose_directory(record, flags.data_dir)
+        alive = [name for name, node in record.nodes.items() if is_alive(node)]
+        missing = [f"node-{number}" for number in range(1, count + 1) if f"node-{number}" not in alive]
+        del missing[max(0, count - len(alive)) :]
+        _check_free(missing)
+        setup = _update_setup(record, flags, ports)
+        record.nodes = {name: node for name, node in record.nodes.items() if name in (*alive, *missing)}
+        stopped = [name for name in alive if not is_alive(record.nodes[name])]
+        try:
+            _update_stand_in(record, setup.stand_in_port)
+            _start_nodes(record, [*stopped, *missing], setup, flags, ports)
+        finally:
+            if not record.nodes:
+                _update_stand_in(record, None)
+        _warn_of_unused_flags(record, flags)
+    _wait_for_voters(list(record.nodes.values()))
+    return setup, len(stopped) + len(missing)
+
+
+def _choose_directory(record: ClusterRecord, data_dir: Path | None) -> None:
+    if data_dir is not None and os.path.realpath(data_dir) != record.kept:
+        if not any(map(is_alive, record.nodes.values())):  # the flag names another cluster than the one that died
+            record.nodes = {}
+            record.setup = {}
+        record.kept = os.path.realpath(data_dir)
+    with suppress(OSError):  # the node reports an unusable directory
+        record.directory.mkdir(mode=0o700, parents=True)
+
+
+def _check_free(names: Sequence[str]) -> None:
+    for other in running():
+        if other.name in names:
+            raise MeshError(
+                f"the name {other.name} is in use: a node started by hand (pid {other.pid}) has it; stop that one, "
+                "or start it again with another --name"
+            )
+
+
+def _update_setup(record: ClusterRecord, flags: Flags, ports: ExitStack) -> Setup:
+    """Validate and record the setup. If it has changed, stop all nodes: those with and without a key cannot meet."""
+    before = Setup(**record.setup)
+    stand_in_port = reserve_ports(ports) if flags.stand_in else None
+    wanted = before.with_flags(accept_apps=flags.accept_apps, providers=flags.providers, stand_in_port=stand_in_port)
+    setup = wanted.completed(record.directory, flags.workers)
+    alive = list(filter(is_alive, record.nodes.values()))
+    if not all("data_dir" in node for node in alive):
+        if wanted != before:
+            raise MeshError("an earlier release started this cluster; to change it, run `meshnode cluster down` first")
+        return before
+    own_key = record.directory / KEY_FILE
+    if setup.key_file == str(own_key) and not own_key.exists():
+        save_keys(own_key, KeyFile((make_key(),)), new=True)
+    if alive and setup != before:
+        note = "" if before.key_file else "; they get a mesh key, so other members must join again"
+        print_status(f"restarting the nodes with their data and the new setup{note}")
+        stop(alive)
+    record.setup = asdict(setup)
+    return setup
+
+
+def _update_stand_in(record: ClusterRecord, port: int | None) -> None:
+    """Run the stand-in model at this port, or with None, stop it."""
+    if record.stand_in is not None and not (is_alive(record.stand_in) and record.stand_in["port"] == port):
+        stop([record.stand_in])
+        record.stand_in = None
+    if record.stand_in is None and port is not None:
+        command = ["lm", "serve", f"--port={port}"]
+        record.stand_in = spawn_server(_STAND_IN, command, *record.files_of(_STAND_IN)) | {"port": port}
+        record.save()
+        wait_ready(record.stand_in)
+
+
+def _start_nodes(record: ClusterRecord, names: Sequence[str], setup: Setup, flags: Flags, ports: ExitStack) -> None:
+    """Start these nodes. If one fails, all that are not ready are stopped, and keep their earlier flags."""
+    before = {name: node for name, node in record.nodes.items() if is_alive(node) or "data_dir" in node}
+    seeds = [node["ready"]["gossip"] for node in before.values() if node["ready"]]
+    newest = next(reversed(before.values()), {})
+    try:
+        for name in names:
+            earlier = before.get(name, {})
+            is_first = not any(map(is_alive, record.nodes.values()))
+            settings = {key: (earlier or newest).get(key) for key in ("app", "folder", "workers")} | flags.for_nodes()
+            settings["port"] = flags.port if is_first and flags.port else reserve_ports(ports, earlier.get("port"))
+            settings["data_dir"] = earlier.get("data_dir") or str(record.directory / name)
+            record.nodes[name] = _spawn(record, name, setup, settings, seeds)
+            record.save()
+            if not seeds:
+                wait_ready(record.nodes[name])
+                seeds.append(record.nodes[name]["ready"]["gossip"])
+        for node in record.nodes.values():
+            if node["ready"] is None:
+                wait_ready(node)
+    except BaseException:
+        stop(node for node in record.nodes.values() if node["ready"] is None)
+        record.nodes = before | {name: node for name, node in record.nodes.items() if is_alive(node)}
+        raise
+
+
+def _spawn(record: ClusterRecord, name: str, setup: Setup, settings: dict[str, Any], seeds: Sequence[str]) -> Process:
+    folder = settings["folder"] and Path(settings["folder"])
+    if folder and not folder.is_dir():
+        raise ConfigError(f"the folder of {name}'s app, {folder}, is gone; give --app again in its new folder")
+    arguments = [f"--{key}={settings[key]}" for key in ("port", "app", "workers") if settings[key] is not None]
+    arguments += [f"--seed={seed}" for seed in seeds]
+    arguments += setup.arguments(Path(settings["data_dir"]))
+    return spawn_node(name, arguments, *record.files_of(name), folder=folder) | settings | {"key_file": setup.key_file}
+
+
+def _warn_of_unused_flags(record: ClusterRecord, flags: Flags) -> None:
+    def differs(node: Process) -> bool:
+        wanted = flags.for_nodes() | ({"data_dir": str(record.directory / node["name"])} if flags.data_dir else {})
+        return any(node.get(key, value) != value for key, value in wanted.items())
+
+    names = [name for name, node in record.nodes.items() if differs(node)]
+    if names:
+        print_warning(
+            f"the earlier --app, --workers and --data-dir still apply to {', '.join(names)}; to change them, run "
+            "`meshnode cluster down` first"
+        )
+
+
+def _wait_for_voters(nodes: Sequence[Process]) -> None:
+    """Wait until the nodes have a leader, and three or more tolerate a failure. Warns if they do not."""
+    pids = {node["pid"] for node in nodes}
+
+    def problem() -> str | None:
+        for node in (one for one in running() if one.pid in pids):
+            try:
+                status = get_json(node, "/status", timeout_s=_STATUS_S)
+            except MeshError:
+                return f"{node.name} does not respond"
+            if node.variables_url is not None:
+                continue  # the state backend needs no votes
+            if not status["leader"]:
+                return "the cluster has no leader, so it accepts no writes"
+            if len(pids) >= 3 and (status.get("failure_tolerance") or 0) < 1:
+                return "the cluster tolerates no failure yet"
+        return None
+
+    if not wait_until(lambda: problem() is None, FORMING_S):
+        print_warning(f"{problem() or 'the cluster was slow to form'}; see `meshnode doctor`")
