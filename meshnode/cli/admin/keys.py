@@ -54,7 +54,7 @@ key_file_option = click.option(
     type=PATH,
     envvar="MESHNODE_KEY_FILE",
     callback=_or_saved_key,
-    help="The mesh key file [$MESHNODE_KEY_FILE, or the saved mesh's].",
+    help="The mesh key file [$MESHNODE_KEY_FILE, the saved mesh's, or the local cluster's].",
 )
 no_reload_option = click.option("--no-reload", is_flag=True, help="Do not make local nodes reload the file.")
 

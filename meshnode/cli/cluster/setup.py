@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
+from meshnode.cli.cluster.stand_in import IMITATED
 from meshnode.cli.node.options import load
 from meshnode.cli.setup.environment import apply_saved_variables, setup_variables
 from meshnode.core.config.models import settings_of
@@ -14,7 +15,6 @@ from meshnode.core.config.vendors import VENDORS
 from meshnode.errors import ConfigError
 
 KEY_FILE = "cluster.key"
-_IMITATED = VENDORS["openai"]  # the stand-in takes this vendor's place
 
 
 @dataclass(frozen=True)
@@ -34,11 +34,11 @@ class Setup:
 
     def with_flags(self, *, accept_apps: bool, providers: Sequence[str], stand_in_port: int | None) -> Setup:
         """Return the setup with these flags added. The stand-in and its vendor replace each other."""
-        if _IMITATED.name not in providers:
+        if IMITATED.name not in providers:
             stand_in_port = self.stand_in_port or stand_in_port
         elif stand_in_port is not None:
-            raise ConfigError(f"--stand-in takes the place of --provider {_IMITATED.name}; give only one of them")
-        names = {*(providers or self.providers), *([_IMITATED.name] if stand_in_port else [])}
+            raise ConfigError(f"--stand-in takes the place of --provider {IMITATED.name}; give only one of them")
+        names = {*(providers or self.providers), *([IMITATED.name] if stand_in_port else [])}
         return replace(
             self, accept_apps=self.accept_apps or accept_apps, providers=sorted(names), stand_in_port=stand_in_port
         )
@@ -80,5 +80,5 @@ class Setup:
     def _stand_in_variables(self) -> dict[str, str]:
         if self.stand_in_port is None:
             return {}
-        bases = dict.fromkeys(_IMITATED.base_variables, f"http://127.0.0.1:{self.stand_in_port}/v1")
-        return bases | dict.fromkeys(_IMITATED.key_variables, "none")
+        bases = dict.fromkeys(IMITATED.base_variables, f"http://127.0.0.1:{self.stand_in_port}/v1")
+        return bases | dict.fromkeys(IMITATED.key_variables, "none")

@@ -21,6 +21,7 @@ from meshnode.cli.evaluate.execution import Examples, OnRow, ProgramClient
 from meshnode.cli.evaluate.progress import progress_bar
 from meshnode.cli.runs.resume_hint import with_resume_hint
 from meshnode.core.config.node import Config
+from meshnode.core.host.setup_advice import start_with
 from meshnode.core.logs import configure_logs
 from meshnode.core.run_warnings import listen_for_warnings
 from meshnode.core.text.json_text import to_json
@@ -165,7 +166,10 @@ class InProcessProgramClient(ProgramClient):
                 if load_error is not None:
                     raise load_error
                 if app is not None:
-                    warn_of_input("no host has --accept-apps, so the run uses the nodes' app, not your files")
+                    advice = start_with("--accept-apps DIR", "hosts")
+                    warn_of_input(
+                        f"no host has --accept-apps, so the run uses the nodes' app, not your files; {advice}"
+                    )
                 submitting = node.detached.submit(kind, program, examples, options)
             with listen_for_warnings(print_warning, input_warnings()):  # which now include those about the files
                 handle = await submitting

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from meshnode.cli.cluster.stand_in import prepare_for_stand_in
 from meshnode.cli.common.options import budget_option, price_option
 from meshnode.cli.common.output import print_status
 from meshnode.cli.common.warning_output import print_warning
@@ -64,6 +65,8 @@ def exec_command(words: tuple[str, ...], proxy: bool, node: MeshConnection, **op
         if proxy:
             from meshnode.jobs.proxy.server import VendorProxy
 
+    config = node.optional_mesh_config(use_local_nodes=True)
+    prepare_for_stand_in(config.seeds, partial(print_warning, lead=_LEAD))
     command, budget_usd = LocalCommand(words), options["budget_usd"]
     vendor_proxy = VendorProxy(options["direct"], warn) if proxy else None
     on_reuse, line_with_proxy = partial(print_reuse, lead=_LEAD), command_line(proxy=True)
@@ -77,7 +80,6 @@ def exec_command(words: tuple[str, ...], proxy: bool, node: MeshConnection, **op
             raise error
         return await job.result(), await spent_on(temporary.mesh, job.run_id), error
 
-    config = node.optional_mesh_config(use_local_nodes=True)
     try:
         result, spent, error = run_on_temporary_node(config, execute)
     except (JoinError, NoLeader, Unreachable) as problem:

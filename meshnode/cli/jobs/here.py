@@ -15,8 +15,9 @@ import click
 import msgspec
 
 from channels.text import readable
+from meshnode.cli.cluster.stand_in import prepare_for_stand_in
 from meshnode.cli.common.output import print_status, result_stream
-from meshnode.cli.common.warning_output import input_warnings, warn_of_input
+from meshnode.cli.common.warning_output import input_warnings, print_warning, warn_of_input
 from meshnode.cli.connection.mesh_connection import MeshConnection
 from meshnode.cli.connection.temporary_node import run_on_temporary_node
 from meshnode.cli.jobs.continuation import continuation
@@ -38,6 +39,7 @@ def run_here(packed: Package, node: MeshConnection, out: Path | None, *, as_json
     if packed.request.tags or packed.request.notify:
         raise click.BadParameter("--tag and --notify need a job in the mesh; leave them out", param_hint="--here")
     config = node.optional_mesh_config(use_local_nodes=True)
+    prepare_for_stand_in(config.seeds, print_warning)
     if not config.seeds:
         own = {**packed.dotenv_variables(), **os.environ}
         keys = {name: own[name] for vendor in VENDORS.values() if (name := vendor.key_variable(own))}

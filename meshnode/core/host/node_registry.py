@@ -24,8 +24,7 @@ from urllib.parse import urlsplit
 
 from meshnode.core.host.atomic_files import write_atomic
 from meshnode.core.host.build import installed_build
-from meshnode.core.host.directory_lock import lock_holder
-from meshnode.core.host.process_records import is_from_this_host, may_be_local, origin
+from meshnode.core.host.process_records import is_from_this_host, lock_holder, may_be_local, origin
 from meshnode.core.host.saved_mesh import (
     DIRECTORY_VARIABLE,
     PROCESS_FILE,

@@ -6,8 +6,10 @@ A host's name may change, so it never decides whether a process is running.
 
 from __future__ import annotations
 
+import fcntl
 import os
 from collections.abc import Mapping
+from pathlib import Path
 from typing import Any
 
 from meshnode.core.host.system_info import boot_id, pid_scope
@@ -30,3 +32,16 @@ def is_from_this_host(record: Mapping[str, Any]) -> bool:
     if where and where == here["where"]:
         return True
     return record.get("host") == here["host"] and not str(where).startswith(f"{boot_id()} ")
+
+
+def lock_holder(path: Path) -> str | None:
+    """Describe the process that holds a lock file, such as "process 7 on host-a". Returns None if none does."""
+    try:
+        with path.open("rb") as file:
+            try:
+                fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
+            except BlockingIOError:
+                return f"process {file.read(300).decode('utf-8', 'replace').strip() or 'unknown'}"
+    except OSError:  # the file is missing or unreadable, or the file system has no locks; the writer reports that
+        pass
+    return None
