@@ -48,6 +48,8 @@ os.environ["MESHNODE_CONFIG_FILE"] = ""
 _state_dir = tempfile.TemporaryDirectory(prefix="mn-", ignore_cleanup_errors=True)
 os.environ["XDG_STATE_HOME"] = _state_dir.name
 os.environ.pop("MESHNODE_MESH_DIR", None)
+# Also hide the developer's local cluster and the nodes of other pytest workers, which `connect()` would join.
+os.environ["XDG_RUNTIME_DIR"] = _state_dir.name
 
 # Put stored runs and the socket directories of killed nodes in a temporary directory that is removed at exit. pytest's
 # own temporary directories stay available for inspection.

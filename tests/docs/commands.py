@@ -26,16 +26,21 @@ ABOUT = """\
 
 ## Reaching a mesh
 
-A machine that ran `meshnode up` or `meshnode join` needs no flags. Every command that uses a mesh takes the first of
-these that applies:
+A machine that ran `meshnode up`, `meshnode join` or `meshnode cluster up` needs no flags. Every command that uses a
+mesh takes the first of these that applies, and `meshnode.connect()` finds the same mesh:
 
 | given | the command uses |
 |---|---|
 | `--node NAME`, `--node HOST:HTTPPORT` or `--node URL` | that node's HTTP API |
 | `--seed HOST:PORT` | a temporary client, which joins through that member and leaves when the command ends |
-| a node on this machine | its HTTP API; among several meshes, the saved one |
+| a node of the saved mesh on this machine | its HTTP API |
+| other nodes on this machine, such as a local cluster | their HTTP API, if they are all in one mesh |
 | the saved mesh, whose node is stopped | a temporary client |
 
+- Whatever passes over a running local cluster prints a warning, unless you chose that with a flag or with `seeds`.
+- `connect()`, and `eval`, `run` or `optimize` with `--app`, also work without a mesh. They stay with a saved mesh that
+  has other members, even if its node is stopped and a cluster runs. Rather than fail to choose or join one of the other
+  meshes, they warn and run alone, as `connect()` also does if it has its own port, models or gossip settings.
 - For `--node` on another machine, see [networks](sites.md#ports-and-addresses). `--tls-ca FILE` names the
   issuer of its certificate.
 - If several nodes of the mesh run here, `status`, `health` and `tools` show the first and name it. A command that
@@ -55,7 +60,7 @@ these that applies:
 | `submit` | on one host that accepts apps, which gets the script's folder |
 | `exec`, or `submit --here` | on this machine alone |
 
-Work on this machine still uses the saved mesh's models and variables, unless you pass `--no-mesh`. For `up`, `join` and
+Work on this machine still uses the mesh's models and variables, unless you pass `--no-mesh`. For `up`, `join` and
 `start`, `--app` names the app that the node itself serves."""
 #: Options documented once, in the introduction.
 COMMON = {"--node", "--tls-ca", "--json", "--help"}

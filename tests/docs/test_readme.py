@@ -10,7 +10,7 @@ def test_the_first_screen_names_the_design_and_the_commands() -> None:
     text = " ".join(screen)
     assert [term for term in ("ZeroMQ", "gossip", "Raft", "meshnode join", "--seed") if term not in text] == []
     commands = {line.partition("#")[0].strip() for line in screen}
-    assert {"make demo", "make test", "meshnode cluster up", "docker/up 2"} <= commands
+    assert {"make demo", "make test", "meshnode cluster up --accept-apps --stand-in", "docker/up 2"} <= commands
 
 
 def test_the_named_source_folders_exist() -> None:

@@ -20,6 +20,7 @@ from tests.docs.pages import ROOT, blocks
 from tests.docs.readme_tour import (
     BY_INVITATION,
     BY_SEED,
+    EXEC,
     FIRST_TRY,
     INSTALL,
     MODEL,
@@ -102,10 +103,35 @@ def assert_the_mesh_survives_its_founder(network: Site, servers: dict[str, Shell
     assert "0.7" in servers["host-c"]("meshnode vars get temperature --consistency linearizable")
 
 
-def test_the_first_try_prints_what_its_comments_say(network: Site, installed: Path) -> None:
+def finish_the_tour(shell: Shell) -> None:
+    """Follow the steps after `take_the_tour`: replay, the dashboard and `Optimize`."""
+    first, again, page = SUBMIT.splitlines()
+    assert "team: accounts" in shell(again)
+    replay = json.loads(shell("meshnode runs wait last --json 2>/dev/null"))["replay"]
+    assert replay["replayed"] > replay["requested"] == 0
+    address = shell(page).strip()
+    assert "<title>" in shell(f"python -Ic 'import urllib.request as web; print(web.urlopen(\"{address}\").read())'")
+    (shell.folder / "tune.py").write_text("\n".join([*SCRIPT.splitlines()[:-4], OPTIMIZE]))
+    for line in (first, EXEC):
+        report = shell(line)
+        assert "held-out score" in report
+        assert "not established" not in report
+
+
+def test_the_whole_readme_on_the_local_cluster(network: Site, installed: Path) -> None:
     shell = shell_on(network, "a", installed)
+    shutil.copytree(ROOT / "examples/tickets", shell.folder.parent / "tickets")
     for line in FIRST_TRY.splitlines():
-        assert re.search(re.escape(line.partition("# ")[2]).replace("…", r"\d+"), shell(line)), line
+        output = shell(f"cd ../tickets; {line}")
+        assert line.partition("# ")[2].removesuffix("…") in output
+        assert "warning" not in output
+    assert re.search(r"^validators +node-\d, node-\d, node-\d$", output, re.MULTILINE), output
+    take_the_tour(shell, None)
+    script = "import meshnode\nwith meshnode.connect() as mesh: print(mesh.variables.get('temperature'))"
+    assert shell(f'python -c "{script}"') == "0.2\n"
+    finish_the_tour(shell)
+    assert "stopped node-1, node-2, node-3" in shell("meshnode cluster down")
+    assert list(shell.folder.parent.rglob("cluster.key")) == []
 
 
 def test_three_invited_servers_survive_the_loss_of_one(network: Site, servers: dict[str, Shell]) -> None:
@@ -129,15 +155,8 @@ def test_one_machine_without_an_api_key(network: Site, installed: Path) -> None:
     shell = shell_on(network, "a", installed)
     shell("meshnode up --accept-apps")
     take_the_tour(shell, shell, validators=1)
-    first, again, page = SUBMIT.splitlines()
-    assert "team: accounts" in shell(again)
-    replay = json.loads(shell("meshnode runs wait last --json 2>/dev/null"))["replay"]
-    assert replay["replayed"] > replay["requested"] == 0
-    assert "http://127.0.0.1:7705/" in shell(page)
-    (shell.folder / "tune.py").write_text("\n".join([*SCRIPT.splitlines()[:-4], OPTIMIZE]))
-    report = shell(first)
-    assert "held-out score" in report
-    assert "not established" not in report
+    finish_the_tour(shell)
+    assert "http://127.0.0.1:7705/" in shell("meshnode dashboard")
     shell("meshnode vars set temperature 0.9")  # `up` has restarted the node since the watch began
     wait_until(lambda: " 0.9" in (shell.folder.parent / "watched").read_text(), "the watch")
     assert "has stopped" in shell("meshnode down")

@@ -1,0 +1,184 @@
+"""The cluster of `meshnode cluster up` is a whole mesh, which commands and scripts find alike."""
+
+import json
+import os
+import signal
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from meshnode.core.host.node_registry import process_start
+from tests.meshnode.cli.command import CommandLine
+from tests.support.commands import COMMANDS
+from tests.support.ports import free_base
+from tests.support.waiting import wait_until
+
+ONE_NODE = "cluster up -n 1"
+APP = """\
+import meshnode
+app = meshnode.App()
+app.program("ask")(lambda: lambda inputs, session: {"answer": session.models.chat("gpt-4o-mini", "hi").text})
+"""
+
+
+class Laptop:
+    def __init__(self, home):
+        self.home = home
+        inherited = CommandLine(home).environment
+        self.environment = {name: inherited[name] for name in inherited if not name.startswith(("OPENAI_", "DSPY_"))}
+        self.environment |= {"MESHNODE_DISCOVER_MODELS": "false", "LITELLM_LOCAL_MODEL_COST_MAP": "True"}
+
+    def __call__(self, line, code=0, folder=None, **variables):
+        done = COMMANDS.run(*line.split(), env=self.environment | variables, cwd=folder or self.home, timeout_s=150)
+        assert code in (None, done.returncode), done.stdout + done.stderr
+        return done
+
+    def json(self, line):
+        return json.loads(self(f"{line} --json").stdout)
+
+    def python(self, code):
+        command = [sys.executable, "-c", f"import meshnode\n{code}"]
+        done = subprocess.run(command, env=self.environment, cwd=self.home, capture_output=True, text=True, timeout=150)
+        assert done.returncode == 0, done.stderr
+        return done
+
+    def connect(self, arguments=""):
+        """Return the variables that a script sees, and its warnings."""
+        done = self.python(f"with meshnode.connect({arguments}) as mesh: print(*mesh.variables.all())")
+        return done.stdout.split(), done.stderr
+
+    def record(self):
+        return json.loads((self.home / "run/cluster.json").read_text())
+
+
+def kill(*processes):
+    for process in processes:
+        os.kill(process["pid"], signal.SIGKILL)
+    wait_until(lambda: not any(process_start(one["pid"]) for one in processes), "the processes to end")
+
+
+@pytest.fixture
+def laptop(tmp_path):
+    laptop = Laptop(tmp_path)
+    yield laptop
+    laptop("down", code=None)
+    laptop("cluster down")
+
+
+def test_a_script_finds_the_cluster(laptop):
+    laptop(f"{ONE_NODE} --accept-apps")
+    laptop("vars register shared int 1")
+    assert laptop.connect() == (["shared"], "")
+    assert "meshnode cluster up --stand-in" in laptop("models").stderr
+    for command, advice in (("down", "cluster down"), ("logs", "cluster logs"), ("restart", "cluster up")):
+        assert f"meshnode {advice}" in laptop(command, code=1).stderr
+    assert "did you mean 'node-1'?" in laptop("status --node node1", code=1).stderr
+
+
+@pytest.mark.slow
+def test_whatever_runs_apart_from_the_cluster_says_so(laptop):
+    (node,) = laptop.json(ONE_NODE)
+    laptop("vars register in_cluster int 1")
+    assert laptop.connect("seeds=()") == ([], "")
+    assert laptop.connect(repr(node["gossip"])) == (["in_cluster"], "")
+    for arguments in ("data_dir='own'", "gossip_transport='tcp'"):
+        variables, warnings = laptop.connect(arguments)
+        assert (variables, warnings.count(f"the seed {node['gossip']}")) == ([], 1)
+    main = "async def main():\n async with meshnode.CoreNode(meshnode.Config(port=0)): pass"
+    assert "apart from the local cluster" in laptop.python(f"import asyncio\n{main}\nasyncio.run(main())").stderr
+    assert "cluster" not in laptop("exec --no-mesh -- true").stderr
+
+    assert "not in the local cluster" in laptop(f"up --port {free_base()} --bind 127.0.0.1").stderr
+    assert laptop("vars register saved int 1").stderr.count("not the local cluster") == 1
+    assert laptop("vars get in_cluster --node node-1").stderr == ""
+    variables, warnings = laptop.connect()
+    assert variables == ["saved"]
+    assert "not the local cluster" in warnings
+    assert "meshnode cluster down" in laptop("down").stderr
+    assert laptop("vars get in_cluster").stdout == "1\n"
+    assert laptop.connect() == (["in_cluster"], "")
+
+    kill(node)
+    assert "meshnode cluster up" in laptop.connect()[1]
+
+
+@pytest.mark.slow
+def test_killed_nodes_return_with_their_state_ports_and_flags(laptop):
+    (laptop.home / "app.py").write_text(APP)
+    (laptop.home / "data.jsonl").write_text('{"question": "hi", "answer": "unknown"}\n')
+    first = laptop.json("cluster up --app app:app --stand-in")
+    laptop("vars register kills int 1")
+    for count in (2, 3):
+        kill(*laptop.json("cluster status")[:count], laptop.record()["stand_in"])
+        assert "the stand-in model again" in laptop("cluster status", code=1).stderr
+        assert "meshnode cluster up" in laptop("status --node node-1", code=1).stderr
+        assert "warning" not in laptop("cluster up", folder=Path("/")).stderr
+        assert laptop("vars get kills --consistency linearizable").stdout == f"{count - 1}\n"
+        laptop(f"vars set kills {count}")
+    assert [node["http"] for node in laptop.json("cluster status")] == [node["http"] for node in first]
+    for flags in ("", "--app app:app"):
+        assert laptop.json(f"eval ask data.jsonl --metric exact {flags}")["score"] == 100
+
+    record = laptop.record()
+    laptop("cluster down")
+    assert process_start(record["stand_in"]["pid"]) is None
+    assert not Path(record["scratch"]).exists()
+
+
+@pytest.mark.slow
+def test_a_provider_brings_a_mesh_key_and_is_remembered_until_down(laptop):
+    before = laptop.json(ONE_NODE)
+    laptop("vars register shared int 1")
+    assert "OPENAI_API_KEY is not set" in laptop(f"{ONE_NODE} --provider openai", code=None).stderr
+    assert "only one of them" in laptop(f"{ONE_NODE} --provider openai --stand-in", code=None).stderr
+    assert "still apply to node-1" in laptop(f"{ONE_NODE} --data-dir late").stderr
+    assert laptop.json("cluster status") == before
+
+    laptop(f"{ONE_NODE} --stand-in")
+    stand_in = laptop.record()["stand_in"]
+    assert "OPENAI_API_KEY is not set" in laptop(f"{ONE_NODE} --provider openai", code=None).stderr
+    vendor = {"OPENAI_API_KEY": "made-up-secret", "OPENAI_BASE_URL": f"http://127.0.0.1:{free_base()}/v1"}
+    assert "restarting" in laptop(f"{ONE_NODE} --provider openai", **vendor).stderr
+    assert process_start(stand_in["pid"]) is None
+    assert "started 0 nodes" in laptop(ONE_NODE).stderr
+    kill(*laptop.json("cluster status"))
+    (node,) = laptop.json(ONE_NODE)
+    assert b"OPENAI_API_KEY=made-up-secret" in Path(f"/proc/{node['pid']}/environ").read_bytes()
+    assert laptop.json("keys list")[0]["key"] in laptop("status").stdout
+    assert laptop("vars get shared").stdout == "1\n"
+
+    laptop("cluster down")
+    assert [file for file in laptop.home.rglob("*") if file.is_file() and b"made-up-secret" in file.read_bytes()] == []
+
+
+@pytest.mark.slow
+def test_only_a_data_directory_outlasts_down(laptop):
+    laptop(f"{ONE_NODE} --data-dir kept --accept-apps")
+    laptop("vars register kept int 1")
+    key = laptop.json("keys list")
+    laptop("cluster down")
+    laptop(ONE_NODE)
+    laptop("vars get kept", code=1)
+    laptop("cluster down")
+    laptop(f"{ONE_NODE} --data-dir kept")
+    assert laptop("vars get kept").stdout == "1\n"
+    assert laptop.json("keys list") == key
+
+
+@pytest.mark.slow
+def test_a_flag_that_fails_is_not_remembered(laptop):
+    kill(*laptop.json(ONE_NODE))
+    laptop(f"{ONE_NODE} --app nowhere:app", code=1)
+    assert "started 1 node;" in laptop(ONE_NODE).stderr
+
+
+@pytest.mark.slow
+def test_the_stand_in_does_not_pass_for_the_vendor(laptop):
+    (laptop.home / "ask.py").write_text("import dspy\nprint(dspy.LM('openai/gpt-4o-mini')('hi'))")
+    laptop(f"{ONE_NODE} --stand-in")
+    done = laptop(f"exec -- {sys.executable} ask.py", OPENAI_API_KEY="made-up")
+    assert "unknown" in done.stdout
+    assert "stand-in responds in place of OpenAI" in done.stderr
+    assert laptop.python("import dspy\nprint(len(dspy.cache.disk_cache))").stdout == "0\n"
