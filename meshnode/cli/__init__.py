@@ -10,12 +10,9 @@ from __future__ import annotations
 import io
 import os
 import sys
-from typing import TYPE_CHECKING, NoReturn
+from typing import NoReturn
 
 from meshnode import _unsupported_platform
-
-if TYPE_CHECKING:
-    import click
 
 
 def main() -> None:
@@ -64,10 +61,9 @@ def _run() -> int:
         error.show()
         return 2
     except click.UsageError as error:
-        suggestion = _suggest_command(error)
-        message = error.message if suggestion else error.format_message()  # newer click versions append a suggestion
-        hint = f"{'' if suggestion else ';'} see `{error.ctx.command_path} --help`" if error.ctx else ""
-        _fail(f"{message.rstrip('.')}{suggestion}{hint}", 2)
+        from meshnode.cli.common.usage_errors import describe_usage_error
+
+        _fail(describe_usage_error(error), 2)
     except click.ClickException as error:
         _fail(error.format_message(), 1)
     except click.Abort:
@@ -81,26 +77,6 @@ def _interrupted() -> int:
     # Ctrl-C can stop any constructor halfway. Python would print a traceback when that object's finalizer fails.
     sys.unraisablehook = lambda _: None
     return 130
-
-
-def _suggest_command(error: click.UsageError) -> str:
-    """Return a suggestion for a mistyped command, or an empty string."""
-    import click
-
-    from meshnode.core.text.suggestions import did_you_mean
-
-    group = error.ctx.command if error.ctx is not None else None
-    if error.ctx is None or not isinstance(group, click.Group) or "No such command" not in error.message:
-        return ""
-    typed = error.message.split("'")[1]
-    names = group.list_commands(error.ctx)
-    # The right subcommand is likelier than a similar command. Most of them are those of `runs`.
-    for name in sorted(names, key=lambda name: name != "runs"):
-        inner = group.get_command(error.ctx, name)
-        if isinstance(inner, click.Group) and typed in inner.list_commands(error.ctx):
-            return f"; did you mean '{error.ctx.command_path} {name} {typed}'?"
-    hint = did_you_mean(typed, names)
-    return f"; {hint}" if hint else ""
 
 
 def _fail(message: str, code: int) -> NoReturn:

@@ -82,6 +82,7 @@ HEADINGS = {
     "vars": "Share variables and call handlers",
     "keygen": "Set up and repair",
 }
+HELP = "help"
 _HELP_ALL = "meshnode.help_all"
 
 
@@ -106,7 +107,9 @@ class LazyGroup(click.Group):
     def resolve_command(
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
-        """Make `jobs` list them, and `jobs submit` and `jobs logs` run those commands."""
+        """Handle `help`. Make `jobs` list them, and `jobs submit` and `jobs logs` run those commands."""
+        if HELP in args and not ctx.resilient_parsing:
+            _show_requested_help(ctx, args)
         if args[0] == "jobs" and args[1:2] in (["submit"], ["logs"]):
             args = args[1:]
         elif args[0] == "jobs" and (not args[1:] or args[1].startswith("-")):
@@ -141,6 +144,27 @@ def sections() -> dict[str, tuple[str, ...]]:
     return {
         heading: names[start:end] for heading, (start, end) in zip(HEADINGS.values(), pairwise(starts), strict=True)
     }
+
+
+def _show_requested_help(context: click.Context, words: list[str]) -> None:
+    """Print a command's help and exit, if `help` stands where a command is expected: `help runs show`, `runs help`."""
+    is_requested = False
+    for word in words:
+        group = context.command
+        if not isinstance(group, click.Group) or word.startswith("-"):
+            break
+        if word == HELP:
+            is_requested = True
+            continue
+        command = group.get_command(context, word)
+        if command is None:
+            if is_requested:
+                context.fail(f"No such command {word!r}.")
+            return
+        context = click.Context(command, context, word, **command.context_settings)
+    if is_requested:
+        print_text(context.get_help())
+        context.exit()
 
 
 def _show_all_help(context: click.Context, _parameter: click.Parameter, is_given: bool) -> None:

@@ -16,6 +16,7 @@ from meshnode.cli.node.options import SettingsCommand, load
 from meshnode.core.addresses import is_loopback, split_address
 from meshnode.core.host.inherited_settings import MESH_WIDE_SETTINGS
 from meshnode.core.host.saved_mesh import DIRECTORY_VARIABLE, SavedMesh
+from meshnode.core.text.suggestions import did_you_mean
 from meshnode.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -131,7 +132,8 @@ def _setting_of(flag: str) -> str:
     names = {spelling: option.name for option in SettingsCommand(None).params for spelling in option.opts}
     name = (names | {"--client": "role"}).get(f"--{flag.lstrip('-')}")
     if name is None:
-        raise ConfigError(f"--unset {flag}: there is no such flag; write for example --unset accept-apps")
+        hint = did_you_mean(flag, (spelling.lstrip("-") for spelling in names), end=" ")
+        raise ConfigError(f"--unset {flag}: there is no such flag; {hint}write for example --unset accept-apps")
     return name
 
 

@@ -32,6 +32,7 @@ from meshnode.core.config.sources import SourcedValue, find_file, read_environme
 from meshnode.core.config.state_url import read_url
 from meshnode.core.config.vendors import VENDORS
 from meshnode.core.text.redaction import HIDDEN, hide_secrets
+from meshnode.core.text.suggestions import did_you_mean
 from meshnode.errors import ConfigError
 
 T = TypeVar("T")
@@ -291,7 +292,8 @@ class Config(BaseSettings):
     @classmethod
     def _check_providers(cls, value: tuple[str, ...]) -> tuple[str, ...]:
         if unknown := [name for name in value if name not in VENDORS]:
-            raise ValueError(f"{unknown[0]!r} is not a known vendor; choose from {', '.join(VENDORS)}")
+            hint = did_you_mean(unknown[0], VENDORS, end=" ")
+            raise ValueError(f"{unknown[0]!r} is not a known vendor; {hint}choose from {', '.join(VENDORS)}")
         return value
 
     @field_validator("limits")

@@ -5,6 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterable
 from difflib import get_close_matches
 
+#: How many names a lookup compares if programs may repeat it on the event loop. Each comparison takes microseconds.
+MAX_COMPARED = 200
+
 
 def closest_match(name: str, known: Iterable[str], *, cutoff: float = 0.6) -> str | None:
     """Return the known name most similar to `name`, or None if none reaches the similarity `cutoff` (0 to 1)."""
@@ -18,6 +21,7 @@ def other_case(name: object, known: Iterable[object]) -> str | None:
 
 
 def did_you_mean(name: str, known: Iterable[str], *, cutoff: float = 0.6, end: str = "") -> str:
-    """Return "did you mean 'x'?" followed by `end`, or an empty string if no known name is similar enough."""
-    match = closest_match(name, known, cutoff=cutoff)
-    return "" if match is None else f"did you mean {match!r}?{end}"
+    """Return "did you mean 'x'?" followed by `end`, or an empty string if the name is known, or like none."""
+    names = list(known)
+    match = other_case(name, names) or closest_match(name, names, cutoff=cutoff)
+    return "" if match in (None, name) else f"did you mean {match!r}?{end}"

@@ -31,7 +31,7 @@ async def test_a_value_may_begin_with_a_minus(meshnode: CommandLine, node: Stand
 @pytest.mark.parametrize(
     ("line", "told"),
     [
-        (("set", "x", "-1", "--jsn"), "mean '?--json'?.*; see `meshnode vars set --help`"),
+        (("set", "x", "-1", "--jsn"), "mean '?--json'?.* see `meshnode vars set --help`"),
         (("cas", "x", "-1", "-j", "2"), "No such option.*-j.*; see `meshnode vars cas --help`"),
         (("set", "x", "-1", "--metadata"), "--metadata'? requires an argument"),
         (("set", "x"), "Missing argument 'VALUE'"),
