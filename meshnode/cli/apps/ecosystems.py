@@ -9,11 +9,18 @@ from typing import Any
 import click
 
 from meshnode.cli.common.options import json_option
-from meshnode.cli.common.output import print_json, print_status, print_table
+from meshnode.cli.common.output import (
+    build_table,
+    print_json,
+    print_status,
+    print_table,
+    result_stream,
+)
 from meshnode.cli.connection.flags import host_option, mesh_options
 from meshnode.cli.connection.http_client import get, post
 from meshnode.cli.connection.mesh_connection import MeshConnection
 from meshnode.core.text.money import amount
+from meshnode.core.text.suggestions import did_you_mean
 from meshnode.core.text.terminal_escaping import visible
 from meshnode.errors import InvalidInput
 
@@ -78,10 +85,11 @@ def _show(name: str | None, node: MeshConnection, *, watch: bool, as_json: bool)
     if as_json:
         for roles in snapshots:
             print_json(roles, on_one_line=watch)
-    elif watch:
+    elif watch and result_stream().isatty():
         _watch(snapshots)
     else:
-        _print(next(snapshots))
+        for roles in snapshots:
+            _print(roles)
 
 
 def _snapshots(node: MeshConnection, name: str | None, *, watch: bool) -> Iterator[list[dict[str, Any]]]:
@@ -89,8 +97,10 @@ def _snapshots(node: MeshConnection, name: str | None, *, watch: bool) -> Iterat
         found = get(node, "/ecosystems")
         roles = [one for one in found if name is None or f"{one['role']}.".startswith(f"{name}.")]
         if name is not None and not roles:
-            known = ", ".join(sorted({one["role"].partition(".")[0] for one in found})) or "none"
-            raise InvalidInput(f"no ecosystem {name!r} runs in this mesh; available: {known}")
+            names = sorted({one["role"].partition(".")[0] for one in found})
+            known = ", ".join(names) or "none"
+            hint = did_you_mean(name, [*names, *ecosystems.commands], end=" ")
+            raise InvalidInput(f"no ecosystem {name!r} runs in this mesh; {hint}available: {known}")
         yield roles
         if not watch:
             return
@@ -108,19 +118,12 @@ def _print(roles: list[dict[str, Any]]) -> None:
 
 
 def _watch(snapshots: Iterator[list[dict[str, Any]]]) -> None:
-    from rich import box
     from rich.live import Live
-    from rich.table import Table
-    from rich.text import Text
 
     with Live(screen=True, auto_refresh=False) as live:
         for roles in snapshots:
-            table = Table(box=box.SIMPLE_HEAD, pad_edge=False)
-            for column in COLUMNS:
-                table.add_column(column.removeprefix("#"), justify="right" if column.startswith("#") else "left")
-            for one in roles:
-                table.add_row(*(Text("" if cell is None else visible(cell)) for cell in _row(one)))
-            live.update(table, refresh=True)
+            rows = (["" if cell is None else visible(cell) for cell in _row(one)] for one in roles)
+            live.update(build_table(COLUMNS, rows), refresh=True)
 
 
 COLUMNS = ("role", "node", "state", "#calls", "#failed", "#skipped", "#median", "#95 %", "#restarts", "#USD")

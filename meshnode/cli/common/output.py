@@ -10,14 +10,18 @@ import os
 import sys
 from collections.abc import Iterable, Mapping, Sequence
 from shutil import get_terminal_size
-from typing import Any, Literal, TextIO
+from typing import TYPE_CHECKING, Any, Literal, TextIO
 
 from meshnode.cli.common.hints import with_mesh_flags
 from meshnode.core.host.safe_stdout import SafeTextStream
 from meshnode.core.text.terminal_escaping import visible, visible_json
 
+if TYPE_CHECKING:
+    from rich.console import RenderableType
+
 CELL = 60  # characters of a user's text in a table
 PIPED_CELL = 500
+PIPED_WIDTH = 100_000  # scripts get each row on one line
 UNTRUNCATED_COLUMNS = frozenset({"address", "run", "decision", "key"})  # never truncated, because users copy them
 
 _reserved: TextIO | None = None
@@ -90,15 +94,15 @@ def print_table(
     spare: columns to drop, in order, if the terminal is too narrow.
     """
     cells = [["" if cell is None else visible(cell) for cell in row] for row in rows]
-    is_terminal = result_stream().isatty()
-    # Without a terminal, use a large width so that scripts get complete cells.
-    width = _terminal_width() if is_terminal else 1000
+    width = output_width()
     for column in spare:
         if _table_width(columns, cells) <= width:
             break
         at = columns.index(column)
         columns, *cells = ([*row[:at], *row[at + 1 :]] for row in (columns, *cells))
-    _print_rich_table(columns, cells, title, width=width)
+    if title:
+        print_line(title)
+    print_rendered(build_table(columns, cells))
 
 
 def _table_width(columns: Sequence[str], rows: Sequence[Sequence[str]]) -> int:
@@ -107,22 +111,43 @@ def _table_width(columns: Sequence[str], rows: Sequence[Sequence[str]]) -> int:
     return sum(max(map(len, column)) + 3 for column in zip(header, *rows, strict=True)) - 1
 
 
-def _print_rich_table(columns: Sequence[str], rows: Iterable[Sequence[str]], title: str | None, *, width: int) -> None:
+def build_table(columns: Sequence[str], rows: Iterable[Sequence[str]]) -> RenderableType:
+    """Lay out escaped cells; see `print_table`."""
     from rich import box
-    from rich.console import Console
     from rich.table import Table
     from rich.text import Text
 
-    table = Table(title=title and Text(visible(title)), box=box.SIMPLE_HEAD, title_justify="left", pad_edge=False)
+    table = Table(box=box.SIMPLE_HEAD, pad_edge=False, show_edge=result_stream().isatty())
     for column in columns:
         justify: Literal["left", "right"] = "right" if column.startswith("#") else "left"
         table.add_column(column.removeprefix("#"), justify=justify, no_wrap=column in UNTRUNCATED_COLUMNS)
     for row in rows:
         table.add_row(*map(Text, row))  # as Text: a name from another node must not be read as markup
-    Console(file=result_stream(), width=width, highlight=False, soft_wrap=False).print(table)
+    return table
 
 
-def _terminal_width() -> int:
+def print_rendered(content: RenderableType) -> None:
+    """Print a table or a view. In a pipe it has no blank lines and no trailing padding."""
+    from rich.console import Console
+
+    console = Console(file=result_stream(), width=output_width(), highlight=False)
+    if result_stream().isatty():
+        console.print(content)
+        return
+    text = "".join(segment.text for segment in console.render(content))
+    print_text("\n".join(line.rstrip() for line in text.split("\n") if line.strip()))
+
+
+def print_gap() -> None:
+    """In a terminal, print a blank line between two sections."""
+    if result_stream().isatty():
+        print_text("")
+
+
+def output_width() -> int:
+    """Return the number of columns that results may use."""
+    if not result_stream().isatty():
+        return PIPED_WIDTH
     if _reserved is not None and "COLUMNS" not in os.environ:
         return os.get_terminal_size(_reserved.fileno()).columns or 80
     return get_terminal_size().columns
@@ -136,7 +161,7 @@ def print_pairs(pairs: Mapping[str, object]) -> None:
     """Print aligned names and values, one pair per line."""
     width = max(map(len, pairs), default=0)
     for name, value in pairs.items():
-        print_line(f"{name:<{width}}  {'-' if value is None else value}")
+        print_line(f"{name:<{width}}  {'-' if value is None else value}".rstrip())
 
 
 def failure_pairs(result: Mapping[str, Any]) -> dict[str, object]:

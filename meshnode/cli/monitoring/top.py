@@ -13,7 +13,13 @@ from typing import TYPE_CHECKING, Any, Literal
 
 import click
 
-from meshnode.cli.common.output import CELL, UNTRUNCATED_COLUMNS, brief
+from meshnode.cli.common.output import (
+    CELL,
+    UNTRUNCATED_COLUMNS,
+    brief,
+    print_rendered,
+    result_stream,
+)
 from meshnode.cli.connection.flags import mesh_options
 from meshnode.cli.connection.http_client import get_text_lines
 from meshnode.cli.connection.mesh_connection import MeshConnection
@@ -39,7 +45,6 @@ def top(node: MeshConnection, once: bool) -> None:
     Shows members, consensus, channels, models, ecosystems, variables, evaluations, demo rounds and sessions. Press
     Ctrl-C to stop.
     """
-    from rich.console import Console
     from rich.live import Live
 
     view = TopView()
@@ -50,7 +55,7 @@ def top(node: MeshConnection, once: bool) -> None:
             view.update(changed)
             if time.monotonic() > until:
                 break
-        Console(highlight=False).print(view.render())
+        print_rendered(view.render())
         return
     with Live(view.render(), screen=True, auto_refresh=False) as live:
         for batch in in_batches(sections):
@@ -308,7 +313,9 @@ def _table(columns: tuple[str, ...], rows: list[Any]) -> RenderableType:
     from rich.table import Table
     from rich.text import Text
 
-    table = Table(box=box.SIMPLE_HEAD, pad_edge=False, collapse_padding=True, expand=False)
+    table = Table(
+        box=box.SIMPLE_HEAD, pad_edge=False, show_edge=result_stream().isatty(), collapse_padding=True, expand=False
+    )
     for column in columns:
         justify: Literal["left", "right"] = "right" if column.startswith("#") else "left"
         table.add_column(column.removeprefix("#"), justify=justify, no_wrap=column in UNTRUNCATED_COLUMNS)

@@ -19,7 +19,7 @@ def test_cells_are_not_interpreted_as_markup(capsys: pytest.CaptureFixture[str])
 
 def test_a_table_with_wide_letters_is_printed_whole(capsys: pytest.CaptureFixture[str]) -> None:
     output.print_table(COLUMNS, [("木", None, 1, "x")])
-    assert [line.split() for line in capsys.readouterr().out.splitlines()][3] == ["木", "1", "x"]
+    assert [line.split() for line in capsys.readouterr().out.splitlines()][2] == ["木", "1", "x"]
 
 
 def test_an_address_stays_whole_in_a_narrow_terminal(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -30,3 +30,12 @@ def test_an_address_stays_whole_in_a_narrow_terminal(monkeypatch: pytest.MonkeyP
         lines = in_a_terminal(status.members, monkeypatch)
         assert member["address"] in lines
         assert max(map(len, lines.splitlines())) <= 80
+
+
+def test_a_piped_table_has_one_line_for_each_row_and_no_padding(capsys: pytest.CaptureFixture[str]) -> None:
+    output.print_gap()
+    output.print_table(COLUMNS, [*ROWS, ["c", "", "", "word " * 400]], title="members")
+    output.print_pairs({"empty": ""})
+    lines = capsys.readouterr().out.splitlines()
+    assert [line[:4] for line in lines] == ["memb", "name", "────", "node", "b   ", "[bol", "c   ", "empt"]
+    assert all(line == line.strip() for line in lines)
