@@ -74,13 +74,20 @@ Outcome: TypeAlias = Literal["queued", "paused", "done", "failed"]
 
 
 class RunPaused(MeshError):
-    """Raised by an executor to pause its run until a user resumes it."""
+    """Raised by an executor to pause its run until a user resumes it. model: the one that the cause concerns."""
 
     def __init__(
-        self, message: str, *, retry_after_s: float = 0.0, reason: str = "", cause: PauseCause = PauseCause.UNKNOWN
+        self,
+        message: str,
+        *,
+        retry_after_s: float = 0.0,
+        reason: str = "",
+        cause: PauseCause = PauseCause.UNKNOWN,
+        model: str = "",
     ) -> None:
         super().__init__(message, retry_after_s=retry_after_s, reason=reason)
         self.cause = cause
+        self.model = model
 
 
 @dataclass
@@ -360,7 +367,7 @@ class RunOwnership:
             engine.result()
             await writer.sync()
         except RunPaused as error:
-            owned.pause = plain_pause(record.run_id, error.cause)
+            owned.pause = plain_pause(record.run_id, error.cause, error.model)
             return "paused", str(error)
         except BudgetUsedUp as error:
             return "paused", await self._pause_at_budget(record.run_id, owned, error)

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import enum
+import re
+import shlex
 from collections.abc import Mapping, Sequence
 
 import msgspec
@@ -49,7 +51,7 @@ class Pause(msgspec.Struct, frozen=True):
 
 _ADVICE: Mapping[str, str] = {
     PauseCause.USER: "continue with `meshnode runs resume {run}`",
-    PauseCause.UNKNOWN_PRICE: "continue with `meshnode runs resume {run} --price MODEL=INPUT,OUTPUT`",
+    PauseCause.UNKNOWN_PRICE: "continue with `meshnode runs resume {run} --price {model}=INPUT,OUTPUT`",
     PauseCause.UNMETERED_REQUEST: "submit it again with --reuse {run} and the option that the reason names",
     PauseCause.LIMIT: "after raising that limit, continue with `meshnode runs resume {run}`",
     PauseCause.INTERRUPTIONS: "after fixing that, continue with `meshnode runs resume {run}`",
@@ -57,9 +59,9 @@ _ADVICE: Mapping[str, str] = {
 }
 
 
-def plain_pause(run_id: str, cause: str) -> Pause:
-    """Describe a pause that a higher budget is not known to end."""
-    return Pause(str(cause), _ADVICE[cause].format(run=run_id))
+def plain_pause(run_id: str, cause: str, model: str = "") -> Pause:
+    """Describe a pause that a higher budget is not known to end. model: the one without a price."""
+    return Pause(str(cause), _ADVICE[cause].format(run=run_id, model=shlex.quote(model or "MODEL")))
 
 
 def pause_of(record: RunRecord, stored: Pause | None) -> Pause | None:
@@ -101,7 +103,8 @@ def sweep_pause(sweep_id: str, members: Sequence[Pause]) -> Pause | None:
     """Combine the pauses of a sweep's members. For each budget, the highest advice holds."""
     distinct: dict[tuple[str, str], Pause] = {}
     for pause in sorted(members, key=lambda one: -(one.advised_budget_usd or 0.0)):
-        for_sweep = plain_pause(sweep_id, pause.cause) if pause.cause in _ADVICE else pause
+        advice = re.sub(rf"{sweep_id}\.\d+", sweep_id, pause.advice)
+        for_sweep = replace(pause, advice=advice) if pause.cause in _ADVICE else pause
         distinct.setdefault((pause.cause, pause.account), for_sweep)
     return _combined(list(distinct.values()))
 

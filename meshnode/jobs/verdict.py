@@ -8,6 +8,7 @@ from contextlib import contextmanager
 
 from msgspec.structs import replace
 
+from meshnode.core.text.counts import counted
 from meshnode.core.text.money import dollars
 from meshnode.detached.ownership import RunPaused
 from meshnode.detached.pauses import PauseCause
@@ -70,7 +71,8 @@ class JobVerdict:
             raise
         except InvalidInput as error:  # a limit cannot be enforced, for example without a price
             state.progress.counts, state.progress.needs_user, state.progress.needs_option = False, True, True
-            raise RunPaused(gateway.hide(str(error)), cause=_CAUSES.get(error.reason, PauseCause.LIMIT)) from None
+            cause = _CAUSES.get(error.reason, PauseCause.LIMIT)
+            raise RunPaused(gateway.hide(str(error)), cause=cause, model=gateway.hide(gateway.rejected_model)) from None
         except MeshError as error:
             state.progress.cause = gateway.hide(str(error))
             # Waiting out an outage is free, however many restarts it takes.
@@ -112,7 +114,7 @@ def caveats(totals: JobTotals) -> str:
     """Return what a user must know about a job although it is done, or an empty string."""
     notes = []
     if totals.failed:
-        notes.append(f"{totals.failed:,} of {totals.failed + totals.succeeded:,} model requests failed")
+        notes.append(f"{totals.failed:,} of {counted(totals.failed + totals.succeeded, 'model request')} failed")
     if totals.paid_again_usd:
         notes.append(f"its restarts paid up to {dollars(totals.paid_again_usd)} again")
     if totals.first_error:

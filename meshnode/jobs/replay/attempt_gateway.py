@@ -140,6 +140,11 @@ class AttemptGateway:
         """Whether any request is in flight."""
         return not all(task.cancelling() for task in self._flights.values())
 
+    @property
+    def rejected_model(self) -> str:
+        """The model of the request that a limit has stopped the script for, or an empty string."""
+        return self._interruption.model
+
     def stop_spending(self) -> None:
         """Hold all new requests, and those that still wait for a limit, while the script saves its work."""
         self._interruption.is_stopping.set()

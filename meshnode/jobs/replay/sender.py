@@ -119,7 +119,7 @@ class Sender:
             self._failed_run = call.origin.run
             failures_alone += remedy is Remedy.PROBE and is_server_well
             if remedy is Remedy.STOP:
-                self._interruption.report(error)
+                self._interruption.report(error, call.model)
                 break
             if flight.has_begun or remedy is Remedy.DELIVER or failures_alone == FAILURES_TO_BLAME:
                 return outcome, await _with_spelling_hint(call, outcome, error)
