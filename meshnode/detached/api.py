@@ -18,6 +18,7 @@ from meshnode.core.host.setup_advice import set_price
 from meshnode.core.logs import get_logger
 from meshnode.core.run_warnings import RunWarnings
 from meshnode.core.text.json_text import from_json
+from meshnode.core.text.suggestions import did_you_mean
 from meshnode.detached.budget import apply_budget
 from meshnode.detached.copy_writer import CopyWriter
 from meshnode.detached.execution import Engine
@@ -149,7 +150,10 @@ class DetachedRuns:
         if not is_current:
             raise outage_error(self._mesh, run)
         newest = ", ".join(record.run_id for record in records[:5]) or "none yet"
-        raise InvalidInput(f"this mesh has no detached run {run!r}; the newest: {newest}; see `meshnode runs list`")
+        hint = did_you_mean(run, [LAST, *(one.spec.name for one in records if one.spec.name)], end=" ")
+        raise InvalidInput(
+            f"this mesh has no detached run {run!r}; {hint}the newest: {newest}; see `meshnode runs list`"
+        )
 
     def may_be_last(self, record: RunRecord) -> bool:
         """Return whether "last" can mean a run. A job's children count only inside that job."""

@@ -218,8 +218,8 @@ class CopyCensus:
             )
         if left:
             raise Unreachable(
-                f"{name} has no vote now, but {len(left):,} runs that it may have held, such as {left[-1].run_id}, "
-                f"could not be copied again; keep its disk, and see `meshnode health`"
+                f"{name} has no vote now, but {counted(len(left), 'run')} that it may have held, "
+                f"such as {left[-1].run_id}, could not be copied again; keep its disk, and see `meshnode health`"
             )
 
     async def _is_copying(self, records: Sequence[RunRecord]) -> bool:

@@ -105,7 +105,9 @@ def measurement_warnings(summary: Mapping[str, Any]) -> list[str]:
     if changes := summary.get("mixed"):
         found.append(f"the result is mixed, because this changed during the run: {'; '.join(changes)}")
     if count := summary.get("truncated"):
-        found.append(f"{count} of {summary['examples']} rows had a response truncated by max_tokens; raise that limit")
+        found.append(
+            f"{count} of {counted(summary['examples'], 'row')} had a response truncated by max_tokens; raise that limit"
+        )
     model = summary.get("model")
     if (
         model

@@ -28,6 +28,7 @@ from meshnode.core.logs import get_logger
 from meshnode.core.run_warnings import collect_warnings, warn, warn_of_outcome
 from meshnode.core.serialization import pack, unpack
 from meshnode.core.task_context import TaskContext
+from meshnode.core.text.counts import counted
 from meshnode.core.text.redaction import hide_in_text
 from meshnode.core.user_types import knows_app_types
 from meshnode.errors import AppError, BudgetUsedUp, InvalidInput, MeshError, MeshTimeout, WorkerCrashed
@@ -467,11 +468,12 @@ class Evaluation:
             self._on_progress(replace_in(progress, waiting=waiting, spent=self._spent, scored=scored))
 
     def _contention_reason(self) -> str | None:
+        """Name the full nodes. Their tasks may belong to this very run, as in a selection or an optimization."""
         names = sorted(self._nodes.names[node] for node in self._plan.crowded())
         if not names:
             return None
         more = f" and {len(names) - NAMED} more" if len(names) > NAMED else ""
-        return f"waiting for other work to finish on {', '.join(names[:NAMED])}{more}"
+        return f"waiting for a free worker on {', '.join(names[:NAMED])}{more}"
 
     def _wait_for(self, what: str | None) -> None:
         self._waiting = what
@@ -563,7 +565,7 @@ class Evaluation:
         if is_timeout and not self._settings.retry_timeouts and error.code == OWN_TIMEOUT:
             what += self.retry_hint
         if failed.attempts > 1:
-            what += f" (tried {failed.attempts} times)"
+            what += f" (tried {counted(failed.attempts, 'time')})"
         error = replace_in(error, message=what)
         self._finish(Row(failed.index, 0.0, pending.prediction, error, self._nodes.names[failed.node]))
 
@@ -582,7 +584,7 @@ class Evaluation:
 
     def lose(self, stuck: Stuck) -> None:
         """Abort the evaluation, because an example was lost with too many nodes and the overall score is unknown."""
-        what = f"example {stuck.index} was lost with {stuck.losses} nodes, most recently: {stuck.reason}"
+        what = f"example {stuck.index} was lost with {counted(stuck.losses, 'node')}, most recently: {stuck.reason}"
         self._abort(WorkerCrashed(f"{what}; it cannot be scored, so evaluate without it"))
 
     def abort(self, index: int, error: Exception) -> None:

@@ -9,6 +9,7 @@ import msgspec
 from msgspec.structs import replace
 
 from meshnode.account import Account
+from meshnode.core.text.counts import counted
 from meshnode.evaluation.scheduler.messages import TaskError
 from meshnode.evaluation.table_export import frame, html_table
 from meshnode.evaluation.table_export import plain as plain
@@ -183,7 +184,7 @@ class EvaluationResult(msgspec.Struct, frozen=True, kw_only=True):
 
     def _repr_html_(self) -> str:
         """Render the summary and the ten worst rows for notebooks."""
-        title = f"{self.score:.2f} over {self.examples} examples, {self.failed} failed, {self.seconds:.1f} s"
+        title = f"{self.score:.2f} over {counted(self.examples, 'example')}, {self.failed} failed, {self.seconds:.1f} s"
         return html_table(title, sorted(self.results, key=lambda row: (row.score, row.error is None, row.index))[:10])
 
 

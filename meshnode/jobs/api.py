@@ -24,6 +24,7 @@ from meshnode.core.audit import audit, current_user
 from meshnode.core.cleanup import uninterrupted
 from meshnode.core.logs import get_logger
 from meshnode.core.run_warnings import collect_warnings, current_warnings, listen_for_warnings, warn
+from meshnode.core.text.counts import counted
 from meshnode.detached.api import DetachedRuns, RunHandle
 from meshnode.detached.children import Parent
 from meshnode.detached.chunks import chunk_parts, read_in_thread
@@ -204,7 +205,7 @@ class Jobs:
         words = [os.fspath(word) for word in ([command] if isinstance(command, str | os.PathLike) else command)]
         root = None if folder is None else Path(folder)
         packed = await asyncio.to_thread(package, words, root, options, self._site().known_secrets())
-        for warning in () if JOB_VARIABLE in os.environ else packed.warnings:
+        for warning in () if JOB_VARIABLE in os.environ else (*packed.warnings, *packed.notices):
             log.warning(warning)
         return packed
 
@@ -215,7 +216,7 @@ class Jobs:
                 raise InvalidInput(f"a sweep needs a newer meshnode on all nodes; upgrade {one.name}")
         await self._mesh.state.barrier("linearizable")
         if full := self._mesh.state.machine.runs.why_full(f"{sweep.id}.1", count):
-            raise InvalidInput(f"there is no room for {count} more jobs: {full}")
+            raise InvalidInput(f"there is no room for {counted(count, 'more job')}: {full}")
 
     async def _counterparts(self, name: str, members: Sequence[tuple[grid.Values, JobRequest]]) -> dict[int, str]:
         """Pair members, by position, with the earlier jobs that have the same values, or else the same command."""

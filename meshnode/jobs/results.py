@@ -11,6 +11,7 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
+from meshnode.core.text.counts import counted
 from meshnode.detached.chunks import read_in_thread
 from meshnode.errors import StorageError
 from meshnode.jobs.changes import Scanner, Snapshot, Stamp, folders_of, within_limits
@@ -175,7 +176,7 @@ class AttemptResults:
         staying, self._seen = within_limits(older), set(found)
         if dropped := sorted(path for path in older if path not in staying and path not in found):
             self._warn(
-                f"{len(dropped):,} files of earlier attempts exceed the limits and were deleted: {dropped[0]}, …"
+                f"deleted {counted(len(dropped), 'file')} of earlier attempts, to meet the limits: {dropped[0]}, …"
             )
         self._files = {path: one for path, one in self._files.items() if path in chosen or path in staying}
         self._current = {path: stamp for path, stamp in self._current.items() if path in self._files}

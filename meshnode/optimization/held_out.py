@@ -14,6 +14,7 @@ from typing import Any, TypeAlias
 import msgspec
 
 from meshnode.core.serialization import pack
+from meshnode.core.text.counts import counted
 from meshnode.evaluation.comparison import compare
 from meshnode.evaluation.dataset import digest_of
 from meshnode.evaluation.failures import is_infrastructure_failure
@@ -122,7 +123,8 @@ def why_worse(result: Mapping[str, Any]) -> str | None:
         return None
     if not is_worse(found, meets_target=bool(result.get("meets_target"))):
         return None
-    return f"on {found.examples} held-out examples it scored {found.score:.2f}, and the base {found.base_score:.2f}"
+    examples = counted(found.examples, "held-out example")
+    return f"on {examples} it scored {found.score:.2f}, and the base {found.base_score:.2f}"
 
 
 def _identity(example: Example) -> bytes:

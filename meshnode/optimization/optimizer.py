@@ -22,6 +22,7 @@ from meshnode.core.cleanup import uninterrupted
 from meshnode.core.legacy_errors import reason_of, run_of
 from meshnode.core.logs import get_logger
 from meshnode.core.run_warnings import collect_warnings, current_warnings, warn, warn_of_outcome
+from meshnode.core.text.counts import counted
 from meshnode.errors import AppError, BudgetUsedUp, InvalidInput, MeshError
 from meshnode.evaluation.batched import BatchedEvaluation
 from meshnode.evaluation.conditions import measurement_warnings
@@ -594,7 +595,9 @@ class Optimizer:
         """Raise MeshError if every example of these trials has failed."""
         if all(trial.has_failed for trial in trials):
             why = next((trial.error for trial in trials if trial.error), "")
-            raise MeshError(f"no example succeeded with any of {len(trials)} candidates: {why}; fix it and start again")
+            raise MeshError(
+                f"no example succeeded with any of {counted(len(trials), 'candidate')}: {why}; fix it and start again"
+            )
 
     async def _repeat_early_failures(self) -> None:
         """Try again the trials that failed entirely before any success, when no probe could reveal an outage."""

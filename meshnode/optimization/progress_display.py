@@ -14,6 +14,7 @@ from collections.abc import Callable
 from importlib import import_module
 from typing import Any, TextIO, TypeAlias
 
+from meshnode.core.text.counts import counted
 from meshnode.core.text.money import dollars
 from meshnode.core.text.terminal_escaping import visible
 from meshnode.evaluation.results import Progress
@@ -39,7 +40,7 @@ def describe(progress: AnyProgress) -> str:
     total = _total(progress)
     parts = [f"{progress.done}/{total}" if total else f"{progress.done}", f"score {progress.score:.2f}"]
     if isinstance(progress, OptimizationProgress):
-        parts += [f"trial {progress.best}", f"base {progress.base_score:.2f}", f"{progress.evaluated} runs"]
+        parts += [f"trial {progress.best}", f"base {progress.base_score:.2f}", counted(progress.evaluated, "run")]
         if dropped := sum(one.status == "dropped" for one in progress.trials):
             parts.append(f"{dropped} dropped")
         if progress.spent is not None and progress.spent.usd:

@@ -12,6 +12,7 @@ from collections.abc import Callable, Mapping
 from importlib.metadata import entry_points
 from typing import Any, TypeAlias
 
+from meshnode.core.text.suggestions import did_you_mean
 from meshnode.errors import AppError, InvalidInput
 from meshnode.optimization.reflective.strategy import Gepa
 from meshnode.optimization.search_space import Space
@@ -58,4 +59,5 @@ def _find(name: str) -> Factory:
         except Exception as error:  # another package's code, imported here
             raise AppError(f"strategy {name!r}: importing {point.value} raised {error!r}") from error
         return factory
-    raise InvalidInput(f"there is no strategy {name!r}; available: {', '.join(names())}")
+    hint = did_you_mean(name, names(), end=" ")
+    raise InvalidInput(f"there is no strategy {name!r}; {hint}available: {', '.join(names())}")

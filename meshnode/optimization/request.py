@@ -15,6 +15,7 @@ import msgspec
 
 from meshnode.core.run_warnings import RunWarnings, warn
 from meshnode.core.serialization import pack
+from meshnode.core.text.counts import counted
 from meshnode.errors import InvalidInput
 from meshnode.evaluation.budget_check import inspect_program, needs_budget_check, warn_of_budget_gaps
 from meshnode.evaluation.dataset import Examples, read_all
@@ -429,7 +430,7 @@ def _divide(
     if is_halved:
         _require_two(examples)
     elif shown:
-        warn(f"{len(shown)} examples are left out, because the base has them as demos")
+        warn(f"left out {counted(len(shown), 'example')} that the base has among its demos")
     half, test = len(examples) // 2, list[Example]()
     if given_test is None:
         most = half - request.max_demos if is_halved else half

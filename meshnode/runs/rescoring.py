@@ -13,6 +13,7 @@ from msgspec.structs import replace
 from meshnode.core.run_warnings import collect_warnings, listen_for_warnings, log_once
 from meshnode.core.serialization import unpack
 from meshnode.core.spill_buffer import SpillBuffer
+from meshnode.core.text.counts import counted
 from meshnode.errors import BudgetUsedUp, InvalidInput
 from meshnode.evaluation.dataset import packed_pair
 from meshnode.evaluation.metrics.results import Metrics, measure, resolve
@@ -93,7 +94,8 @@ def rescore(
         result = with_warnings(replace(result, spent=spent, name=name, model=settings.get("model")))
         run.end_with(result)
     if used_up is not None:
-        raise BudgetUsedUp(f"{used_up}; the first {writer.done:,} rows are stored as run {run.run_id}") from None
+        message = f"{used_up}; run {run.run_id} has the {counted(writer.done, 'row')} scored so far"
+        raise BudgetUsedUp(message, advised_budget_usd=used_up.advised_budget_usd) from None
     return result
 
 

@@ -27,6 +27,7 @@ import os
 import threading
 import time
 from collections.abc import Awaitable, Callable, Iterator, Mapping
+from itertools import islice
 from typing import TYPE_CHECKING, Any, TypeVar
 from weakref import ref
 
@@ -34,6 +35,7 @@ from consensus.machines.composite import Result
 from consensus.machines.values import Declaration
 from consensus.machines.variables import Command, Compare, Compared, Register, Set, Unregister, Written
 from meshnode.core.logs import get_logger
+from meshnode.core.text.suggestions import MAX_COMPARED, did_you_mean
 from meshnode.core.time_slice import TimeSlice
 from meshnode.errors import AppError, ConfigError, InvalidInput, MeshError, NameTaken, NoLeader
 from meshnode.mesh import Consistency, Member, State
@@ -128,7 +130,9 @@ class Variables:
             return default
         if self._state.freshness.is_known and not self._state.freshness.is_synced:
             raise self._state.freshness.error()  # it may have been registered since
-        raise InvalidInput(f"there is no variable {name!r}; register it, or list them: meshnode vars list")
+        registered = (variable.declaration.name for variable in self._state.machine.variables)
+        hint = did_you_mean(name, {*self.declared, *islice(registered, MAX_COMPARED)}, end=" ")
+        raise InvalidInput(f"there is no variable {name!r}; {hint}register it, or list them: meshnode vars list")
 
     def all(self) -> dict[str, Any]:
         """Return all local values by name. Raises NoLeader if they are unknown."""
@@ -330,7 +334,7 @@ class Variables:
                 and known.declaration.session not in (None, declaration.session)
             ):
                 problem = f"{declaration.name}: a session of {self._holder(declaration.name)} holds it"
-                raise NameTaken(f"{problem}; wait for it with `hold` (rule: conflict)", reason=error.reason) from None
+                raise NameTaken(f"{problem}; wait for it with `hold`", reason=error.reason) from None
             raise
         return known is not None and known.declaration == declaration
 

@@ -36,6 +36,7 @@ from meshnode.storage.growth_limit import FULL
 from meshnode.storage.runs import (
     MAX_INDEX,
     PAGE_ROWS,
+    SUGGESTED_RUNS,
     Checkpoint,
     Finished,
     Point,
@@ -174,7 +175,7 @@ class FileRuns(Runs):
         try:
             return msgspec.json.decode(file.read_bytes(), type=Run)
         except FileNotFoundError:
-            raise no_such_run(run_id, self.list_runs(limit=5)) from None
+            raise no_such_run(run_id, self.list_runs(limit=SUGGESTED_RUNS)) from None
         except (OSError, *UNDECODABLE) as error:
             raise _storage_error(file, error) from None
 

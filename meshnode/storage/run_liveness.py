@@ -56,6 +56,11 @@ def resume_hint(run: Run) -> str | None:
     """Return instructions for resuming an interrupted run, or None if it ended or is running."""
     if run.state != "running" or run_status(run) == "running" or run.settings.get("detached"):
         return None
+    return how_to_resume(run)
+
+
+def how_to_resume(run: Run) -> str:
+    """Return instructions for resuming an unfinished run that is not detached."""
     if run.kind == "dspy":
         return f"run the same code again, with session(run={run.run_id!r})"
     if run.kind == "job":

@@ -14,6 +14,7 @@ import msgspec
 
 from channels.text import readable
 from consensus.machines.runs import sweep_of
+from meshnode.core.text.suggestions import did_you_mean
 from meshnode.errors import InvalidInput
 from meshnode.errors import StorageError as StorageError
 from meshnode.storage.run_owner import run_by_us
@@ -23,6 +24,7 @@ State: TypeAlias = Literal["running", "done", "stopped", "failed"]
 MAX_INDEX = 2**63 - 1
 PAGE_ROWS = 500
 PAGE_BYTES = 2 << 20  # the row that reaches this size ends a page
+SUGGESTED_RUNS = 50  # the newest runs, whose names are compared with an unknown one
 LAST = "last"
 NAME = "name"  # the setting that holds a name to use instead of the id
 MESH = "mesh"  # the setting that holds the id of the mesh in which a run was made
@@ -306,6 +308,7 @@ def all_runs(store: Runs) -> Iterator[Run]:
 
 
 def no_such_run(run_id: str, known: Sequence[Run]) -> InvalidInput:
-    """Build the error for an unknown run, listing the newest ones."""
+    """Build the error for an unknown run, listing the newest ones. known: the newest `SUGGESTED_RUNS`."""
     there = ", ".join(run.run_id for run in known[:5]) or "none yet"
-    return InvalidInput(f"there is no run {run_id!r}; recent runs: {there}")
+    hint = did_you_mean(run_id, [LAST, *filter(None, (run.settings.get(NAME) for run in known))], end=" ")
+    return InvalidInput(f"there is no run {run_id!r}; {hint}recent runs: {there}")

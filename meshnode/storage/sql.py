@@ -29,6 +29,7 @@ from meshnode.storage.runs import (
     MAX_INDEX,
     PAGE_ROWS,
     REUSED_ROWS,
+    SUGGESTED_RUNS,
     Checkpoint,
     Finished,
     Point,
@@ -190,7 +191,7 @@ class SqlRuns(Runs):
         try:
             self._insert_once(_points, row, known_by=("run_id", "name", "step", "at"))
         except IntegrityError:
-            raise no_such_run(run_id, self.list_runs(limit=5)) from None
+            raise no_such_run(run_id, self.list_runs(limit=SUGGESTED_RUNS)) from None
 
     def load_history(self, run_id: str, name: str | None = None) -> list[Point]:
         """All values of one metric, or of all, in the order they were added."""
@@ -356,7 +357,7 @@ class SqlRuns(Runs):
         try:
             self._run(work)
         except IntegrityError:
-            raise no_such_run(run_id, self.list_runs(limit=5)) from None
+            raise no_such_run(run_id, self.list_runs(limit=SUGGESTED_RUNS)) from None
 
     def _replace(self, connection: Connection, table: sa.Table, rows: list[dict[str, Any]]) -> None:
         if rows:
@@ -371,7 +372,7 @@ class SqlRuns(Runs):
     def _find(self, connection: Connection, run_id: str) -> Run:
         row = connection.execute(_FIND_RUN, {"run": run_id}).first()
         if row is None:
-            raise no_such_run(run_id, self._newest(connection, 5))
+            raise no_such_run(run_id, self._newest(connection, SUGGESTED_RUNS))
         return _to_run(row)
 
     def _newest(self, connection: Connection, limit: int, before: float | None = None) -> list[Run]:

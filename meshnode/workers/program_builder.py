@@ -20,6 +20,7 @@ from typing import Any, TypeAlias
 import msgspec
 
 from meshnode.core.text.redaction import redacted_message
+from meshnode.core.text.suggestions import did_you_mean
 from meshnode.core.tracebacks import error_location, one_line
 from meshnode.errors import AppError, InvalidInput, UnknownMethod, error_of
 from meshnode.programs.adapters import adapter_for, default_adapter, is_worker_process
@@ -174,7 +175,8 @@ def build(app: App, name: str, state: bytes | None, modules: dict[str, Any] | No
     builder = app.programs.get(name)
     if builder is None:
         known = ", ".join(sorted(app.programs)) or "none"
-        raise UnknownMethod(f"no program {name!r}; available: {known}")
+        hint = did_you_mean(name, app.programs, end=" ")
+        raise UnknownMethod(f"no program {name!r}; {hint}available: {known}")
     keeps = app.keeps.get(name, "nothing")
     try:
         instance = modules.get(name) if modules is not None else None

@@ -21,6 +21,7 @@ from typing import Any, TypeAlias
 from meshnode import usage
 from meshnode.core.serialization import pack, unpack
 from meshnode.core.task_context import tool_depth
+from meshnode.core.text.suggestions import did_you_mean
 from meshnode.core.tracebacks import redacted_fault
 from meshnode.errors import Closed, InvalidInput, MeshError, MeshTimeout, UnknownMethod, to_fault
 from meshnode.programs.app import App
@@ -179,7 +180,8 @@ class Runner:
         try:
             if tool is None:
                 known = ", ".join(sorted(self._app.tools)) or "none"
-                raise UnknownMethod(f"no tool {message.name!r}; available: {known}")
+                hint = did_you_mean(message.name, self._app.tools, end=" ")
+                raise UnknownMethod(f"no tool {message.name!r}; {hint}available: {known}")
             args = tool.check(unpack(message.args))
         except MeshError as error:
             running.outcome = Declined(message.job, to_fault(error))

@@ -50,7 +50,7 @@ def test_a_shipped_selection_pauses_at_its_budget_and_survives_its_coordinator(m
     chosen = others[0].json("runs wait pick --out demos.json")
     assert (chosen["decided"], len(chosen["proof"]["validators"])) == ("mesh", 2)
     assert chosen["held_out"]["established"]
-    assert others[0]("demos verify demos.json").startswith("holds: 4 demos")
+    assert others[0]("demos verify demos.json").startswith("the proof is valid: 4 demos")
     assert "selection" in others[1]("runs list")
     assert "100%" in others[0]("runs status pick")
     assert "held-out score" in others[1]("runs show pick")

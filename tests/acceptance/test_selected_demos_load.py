@@ -119,7 +119,7 @@ def test_programs_of_every_shape_score_in_plain_dspy_what_was_reported(tmp_path,
 
         for name, file in files.items():
             assert "runs version 1" in command(f"promote {name} {name}.json --node n0").stdout
-            assert f"holds: {counts[name]} demos" in command(f"demos verify {name}.json").stdout
+            assert f"the proof is valid: {counts[name]} demo" in command(f"demos verify {name}.json").stdout
             before, _, after = (tmp_path / file).read_text().rpartition('"My ')  # in the demos that DSPy loads
             (tmp_path / file).write_text(f'{before}"Your {after}')
             assert "differ from those" in command(f"demos verify {name}.json", code=1).stderr

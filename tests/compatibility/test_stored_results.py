@@ -43,7 +43,7 @@ def test_a_result_file_loads_in_dspy_and_as_a_state(folder, expected, name):
 
 def test_the_file_of_a_selection_verifies_and_is_shown(folder):
     verified, shown = (CliRunner().invoke(demos, [one, str(folder / "selected.json")]) for one in ("verify", "show"))
-    assert verified.output.startswith("holds: 2 demos")
+    assert verified.output.startswith("the proof is valid: 2 demos")
     assert shown.output.count('"question"') == 2
 
 

@@ -19,6 +19,7 @@ from meshnode.cli.common.output import print_json, print_line, print_status
 from meshnode.cli.connection.flags import mesh_options
 from meshnode.cli.connection.http_client import post
 from meshnode.cli.connection.mesh_connection import MeshConnection
+from meshnode.core.text.counts import counted
 from meshnode.errors import ConfigError
 
 PATH = click.Path(path_type=Path)
@@ -115,7 +116,7 @@ def sign(
     if as_json:
         print_json({"node_id": node_id, "file": str(out), "days": days})
     else:
-        print_status(f"{out} certifies node {node_id} for {days} days")
+        print_status(f"{out} certifies node {node_id} for {counted(days, 'day')}")
 
 
 @ca.command()

@@ -15,6 +15,7 @@ from meshnode.cli.connection.mesh_connection import MeshConnection
 from meshnode.cli.node.leaving import force_option, retire
 from meshnode.core.host.node_registry import LocalNode, process_start, running
 from meshnode.core.text.parse_values import json_or_text
+from meshnode.core.text.suggestions import did_you_mean
 from meshnode.errors import InvalidInput, MeshError, MeshTimeout, RemoteError
 
 
@@ -107,8 +108,9 @@ def _route(node: MeshConnection, host: str | None, method: str) -> tuple[LocalNo
         return node.route_to(None)
     except MeshError as error:
         known = ", ".join(sorted(ecosystems)) or "none"
+        hint = did_you_mean(method, ecosystems, end=" ")
         raise MeshError(
-            f"no ecosystem {method!r} runs in this mesh; available: {known}; for a handler of that name, {error}"
+            f"no ecosystem {method!r} runs in this mesh; {hint}available: {known}; for a handler of that name, {error}"
         ) from None
 
 

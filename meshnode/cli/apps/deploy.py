@@ -115,7 +115,7 @@ def list_hosts(node: MeshConnection, as_json: bool) -> None:
 
 def describe_shipment(files: Sequence[File], excluded: list[str]) -> str:
     """Return one line on the files that are sent, and those that are not."""
-    count = f"{counted(len(files), 'file')}, {sum(one.size for one in files):,} bytes"
+    count = f"the project has {counted(len(files), 'file')}, {sum(one.size for one in files):,} bytes"
     return f"{count}; not sent: {_abbreviate(excluded)}" if excluded else count
 
 

@@ -12,6 +12,7 @@ from meshnode.cli.common.output import print_json, print_status, print_table
 from meshnode.cli.connection.flags import mesh_options
 from meshnode.cli.connection.http_client import post
 from meshnode.cli.connection.mesh_connection import MeshConnection
+from meshnode.core.text.counts import counted
 
 
 @click.command(cls=DashValueCommand)
@@ -60,7 +61,7 @@ def query(name: str, payload: str | None, timeout_s: float, node: MeshConnection
         print_table(("node", "answer", "node id"), rows)
     if not as_json:
         how = "" if answers else f"; add a handler with @app.on_query({name!r})"
-        print_status(f"{len(answers)} of {found['asked']} nodes answered{how}")
+        print_status(f"{len(answers)} of {counted(found['asked'], 'node')} answered{how}")
     if not answers:
         click.get_current_context().exit(1)
 

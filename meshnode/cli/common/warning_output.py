@@ -10,6 +10,7 @@ import click
 
 from meshnode.cli.common.output import print_status
 from meshnode.core.run_warnings import sanitized
+from meshnode.core.text.money import explain_unconfirmed
 
 
 @dataclass
@@ -51,6 +52,12 @@ def print_warning(text: str, lead: str = "") -> None:
             print_status(line)
 
 
+def print_once(text: str | None) -> None:
+    """Print a status line, unless it is empty or was shown. For reasons to wait, which come and go."""
+    if text and mark_as_shown(text):
+        print_status(text)
+
+
 def print_warnings(report: Mapping[str, Any], label: str = "") -> None:
     """Print the warnings of a run's result, status or summary. label: names the run among several."""
     from meshnode.evaluation.conditions import warnings_of
@@ -58,6 +65,9 @@ def print_warnings(report: Mapping[str, Any], label: str = "") -> None:
     for text in warnings_of(report):
         if text not in _command().shown:
             print_warning(f"{label}: {text}" if label else text)
+    unconfirmed_usd = (report.get("spent") or {}).get("unconfirmed_usd")
+    if unconfirmed_usd:
+        print_once(explain_unconfirmed(unconfirmed_usd))
 
 
 def warn_of_input(text: str) -> None:

@@ -28,6 +28,7 @@ from meshnode.core.host.join_settings import settings_for_saved_mesh, settings_f
 from meshnode.core.host.node_registry import find, running, running_elsewhere, runtime_dir
 from meshnode.core.host.setup_advice import free_base_port, start_with
 from meshnode.core.host.user_directories import state_dir
+from meshnode.core.text.counts import counted
 from meshnode.errors import ConfigError, MeshError
 
 if TYPE_CHECKING:
@@ -313,7 +314,7 @@ def _own_address(
         yield DoctorCheck(name, not other, other or address, advice if other else "")
         return
     suspicions = membership.get("refuted", 0)
-    suffix = f", and peers suspected this node {suspicions} times" if suspicions else ""
+    suffix = f", and peers suspected this node {counted(suspicions, 'time')}" if suspicions else ""
     yield DoctorCheck(name, False, f"{address} is unreachable from here{suffix}", advice)
 
 

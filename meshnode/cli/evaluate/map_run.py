@@ -17,6 +17,7 @@ from meshnode.cli.connection.flags import check_app_flags
 from meshnode.cli.connection.mesh_connection import MeshConnection
 from meshnode.cli.evaluate.command import EXIT_FAILED, evaluate, request_options
 from meshnode.cli.runs.detached import check_detach, submit_detached
+from meshnode.core.text.counts import counted
 
 _EVAL_ONLY = ("program", "data", "metrics", "states", "models", "out", "junit", "fail_under", "repeat", "race")
 
@@ -99,6 +100,7 @@ def run(
         return
     in_flight = SpillBuffer[Mapping[str, Any]](pack, unpack)  # the examples whose rows have not come back
     first_error: str | None = None
+    column_hint = ""
 
     def examples() -> Iterator[Mapping[str, Any]]:
         for example in dataset.examples:
@@ -106,17 +108,19 @@ def run(
             yield example
 
     def on_row(fields: dict[str, Any]) -> None:
-        nonlocal first_error
+        nonlocal first_error, column_hint
         row = parse_row(fields, in_flight.take())
         if first_error is None and row.error is not None:
             first_error = f"row {row.index}: {error_line(row)}"
             if row.error.type == "KeyError":
-                first_error += f"; if an input is missing, use --map NAME=COLUMN with one of: {', '.join(row.example)}"
+                column_hint = f"; if an input is missing, use --map NAME=COLUMN with one of: {', '.join(row.example)}"
         table.add(row)
 
     with closing(TableOutput(out, scored=False)) as table:
         result = client.evaluate(program, examples(), options, on_row, keep=keep)
         all_failed = result["failed"] == result["examples"]
+        if all_failed and first_error is not None:  # if any row succeeded, the columns are right
+            first_error += column_hint
         try:
             if all_failed and table.file.replaces_content:
                 print_status(f"--out {out} keeps its earlier result, because no row succeeded")
@@ -158,5 +162,5 @@ def report(result: dict[str, Any], first_error: str | None, *, as_json: bool, qu
             }
         )
     if first_error is not None:
-        print_status(f"warning: {result['failed']} of {result['examples']} rows failed; {first_error[:300]}")
+        print_status(f"warning: {result['failed']} of {counted(result['examples'], 'row')} failed; {first_error[:300]}")
     print_warnings(result)

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from typing import Any
 
-from meshnode.cli.common.output import print_status
+from meshnode.cli.common.warning_output import print_once
 from meshnode.core.text.money import dollars
 
 Show = Callable[[dict[str, Any]], None]
@@ -20,16 +20,7 @@ def progress_bar(program: str) -> AbstractContextManager[Show]:
 
 @contextmanager
 def _no_bar() -> Iterator[Show]:
-    last_reason: str | None = None
-
-    def show(progress: dict[str, Any]) -> None:
-        nonlocal last_reason
-        waiting = progress.get("waiting")
-        if waiting and waiting != last_reason:
-            print_status(waiting)
-        last_reason = waiting
-
-    yield show
+    yield lambda progress: print_once(progress.get("waiting"))
 
 
 @contextmanager

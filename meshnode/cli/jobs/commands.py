@@ -19,7 +19,7 @@ import click
 from meshnode.cli.common.file_options import FILE
 from meshnode.cli.common.options import budget_option, json_option, pairs_of, price_option, seconds_of
 from meshnode.cli.common.output import print_status
-from meshnode.cli.common.warning_output import warn_of_input
+from meshnode.cli.common.warning_output import print_warning, warn_of_input
 from meshnode.cli.connection.flags import mesh_options, no_mesh_option
 from meshnode.cli.connection.http_client import UPLOAD_S, get, post_lines
 from meshnode.cli.connection.mesh_connection import MeshConnection
@@ -30,6 +30,7 @@ from meshnode.cli.jobs.sweeps import print_member_warnings, print_sweep, wait_fo
 from meshnode.cli.runs.detached import notify_option, print_run_status
 from meshnode.cli.runs.lookup import NotOneRun, resolve
 from meshnode.cli.setup.node_log import print_node_log
+from meshnode.core.text.counts import counted
 from meshnode.errors import AppError, InvalidInput, MeshError
 from meshnode.recovery import Reason
 
@@ -128,29 +129,28 @@ def submit(
     }
     known = local_secrets(node, dry_run=True)
     packed = _with_trailing_budget(_package(command, folder, options, known, secrets, env_files, out))
-    _report(packed, shows_log=here or (out is not None and not given["each"]))
     if packed.request.reuse is not None and not here:
         packed = with_checked_reuse(packed, node)
-    _report_budget(packed, None if here else node)
-    if _has_piped_input():
-        warn_of_input(
-            "the job does not get this standard input; pass lines with --input, or ship a file, "
-            "or run the command here with `meshnode exec`, which passes it on"
-        )
+    shows_log = here or (out is not None and not given["each"])
+    # Without a host, the node rejects the job, and notices would only bury its error.
+    has_host = here or packed.request.wait_for_host or _has_host(packed.request.tags, node)
+    if has_host:
+        _report(packed, None if here else node, shows_log=shows_log)
     if here:
         from meshnode.cli.jobs.here import run_here
 
         run_here(packed, node, out, as_json=as_json)
         return
-    _warn_of_older_hosts(packed, node)
     try:
         status = _upload(packed, node)
     except KeyboardInterrupt:
         print_status("if the upload was complete, the node runs it anyway; see `meshnode runs status`, and cancel it")
         raise
+    if not has_host:  # one has joined meanwhile
+        _report(packed, node, shows_log=shows_log)
     if packed.request.each:
         wait = shlex.join(["meshnode", "runs", "wait", "--out", str(out or "results"), status["run"], *node.flags()])
-        print_status(f"submitted {len(status['members'])} jobs; `{wait}` gets their files")
+        print_status(f"submitted {counted(len(status['members']), 'job')}; `{wait}` gets their files")
         if out is None:
             print_sweep(status, as_json=as_json)
         else:
@@ -235,7 +235,26 @@ def _with_trailing_budget(packed: Package) -> Package:
     return replace(packed, request=msgspec.structs.replace(request, budget_usd=float(found[1])))
 
 
-def _report(packed: Package, *, shows_log: bool) -> None:
+def _has_host(tags: dict[str, str], node: MeshConnection) -> bool:
+    """Return whether a live member accepts jobs with these tags."""
+    members = (one for one in get(node, "/members?releases") if one["state"] in ("alive", "suspect"))
+    return any(one.get("accepts_apps") and tags.items() <= one["tags"].items() for one in members)
+
+
+def _report(packed: Package, node: MeshConnection | None, *, shows_log: bool) -> None:
+    """Print what a job gets and lacks. node: None for a job that runs here."""
+    _report_shipment(packed, shows_log=shows_log)
+    _report_budget(packed, node)
+    if _has_piped_input():
+        warn_of_input(
+            "the job does not get this standard input; pass lines with --input, or ship a file, "
+            "or run the command here with `meshnode exec`, which passes it on"
+        )
+    if node is not None:
+        _warn_of_older_hosts(packed, node)
+
+
+def _report_shipment(packed: Package, *, shows_log: bool) -> None:
     from meshnode.cli.apps.deploy import describe_shipment
     from meshnode.shipping.requirements import find_requirements
 
@@ -256,6 +275,8 @@ def _report(packed: Package, *, shows_log: bool) -> None:
         print_status(f"set to the job's key for the mesh's models: {', '.join(request.project.key_names)}")
     for warning in packed.warnings:
         warn_of_input(warning)
+    for notice in packed.notices:
+        print_warning(notice)
     if (active := request.project.environment) is None:
         print_status("your environment lacks what the command needs, so the project or its host decides the packages")
     else:

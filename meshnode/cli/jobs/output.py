@@ -16,10 +16,11 @@ from urllib.parse import quote
 import click
 
 from meshnode.cli.common.output import print_json, print_pairs, print_status, print_table, result_stream
-from meshnode.cli.common.warning_output import mark_as_shown, print_warning, print_warnings
+from meshnode.cli.common.warning_output import mark_as_shown, print_once, print_warning, print_warnings
 from meshnode.cli.connection.http_client import get, get_chunks, get_lines
 from meshnode.cli.connection.mesh_connection import MeshConnection
 from meshnode.cli.connection.reconnection import pause_before_retry
+from meshnode.core.text.counts import counted
 from meshnode.core.text.money import dollars, dollars_spent, explain_unconfirmed, plus_unconfirmed
 from meshnode.core.text.terminal_escaping import visible
 from meshnode.errors import InvalidInput, MeshError, Unreachable
@@ -270,7 +271,7 @@ def _print_result(result: Mapping[str, Any], saved: Mapping[str, Path] | None) -
         rows = [(saved[one["path"]] if saved else one["path"], f"{one['size']:,}") for one in result["files"]]
         print_table(("file", "#bytes"), rows[:20])
         if len(rows) > 20:
-            print_status(f"and {len(rows) - 20:,} more files; --json lists all")
+            print_status(f"and {counted(len(rows) - 20, 'more file')}; --json lists all")
         if earlier := [one["path"] for one in result["files"] if 0 < one.get("attempt", 0) < result["attempts"]]:
             print_status(f"from earlier attempts: {', '.join(earlier[:5])}{', …' if len(earlier) > 5 else ''}")
         if saved is None:
@@ -290,7 +291,6 @@ class _WaitReasons:
 
     def __init__(self, node: MeshConnection) -> None:
         self._node = node
-        self._last = ""
         self._checked_at = time.monotonic()
 
     def report(self, run: str) -> None:
@@ -300,10 +300,9 @@ class _WaitReasons:
             self._checked_at = time.monotonic()
 
     def show(self, status: Mapping[str, Any]) -> None:
-        """Print the reason in a status, unless it is the last one printed."""
-        if status["reason"] and status["reason"] != self._last:
-            print_status(f"{status['status']}: {status['reason']}")
-        self._last = status["reason"]
+        """Print the reason in a status once. That of a job that has paused or ended comes with its result."""
+        if status["reason"] and (status["status"] in _ACTIVE or status["is_stopping"]):
+            print_once(f"{status['status']}: {status['reason']}")
 
 
 def get_with_retries(node: MeshConnection, path: str) -> Any:

@@ -8,12 +8,13 @@ from typing import Any
 import click
 
 from meshnode.cli.common.output import brief, print_json, print_pairs, print_status, print_table
-from meshnode.cli.common.warning_output import mark_as_shown, print_warnings
+from meshnode.cli.common.warning_output import mark_as_shown, print_once, print_warnings
 from meshnode.cli.connection.http_client import UPLOAD_S, get
 from meshnode.cli.connection.mesh_connection import MeshConnection
 from meshnode.cli.jobs.output import get_with_retries, resume_advice, save_results
 from meshnode.cli.runs.detached import format_run_spend
 from meshnode.core.run_warnings import MAX_WARNINGS
+from meshnode.core.text.counts import counted
 from meshnode.core.text.money import dollars, explain_unconfirmed
 from meshnode.errors import MeshError
 
@@ -72,7 +73,7 @@ def print_member_warnings(table: dict[str, Any]) -> None:
     for warning in new[:MAX_WARNINGS]:
         print_status(f"warning: {_name_runs(runs[warning])}: {warning}")
     if len(new) > MAX_WARNINGS:
-        print_status(f"--json lists {len(new) - MAX_WARNINGS} more warnings")
+        print_status(f"--json lists {counted(len(new) - MAX_WARNINGS, 'more warning')}")
 
 
 def _name_runs(runs: list[str]) -> str:
@@ -86,12 +87,9 @@ def format_figure(score: float) -> str:
 
 def wait_for_sweep(sweep: str, node: MeshConnection, out: Path | None, *, as_json: bool) -> None:
     """Wait until no member is active, save the files and print the table. Exit with 1 unless all are done."""
-    shown = None
     while not (counts := get_with_retries(node, f"/sweeps/{sweep}/wait"))["ended"]:
-        if counts != shown:
-            ended = f"{counts['members'] - counts['active']} of {counts['members']} jobs have ended"
-            print_status("; ".join(filter(None, (ended, counts["reason"]))))
-        shown = counts
+        ended = f"{counts['members'] - counts['active']} of {counted(counts['members'], 'job')} ended"
+        print_once("; ".join(filter(None, (ended, counts["reason"]))))
     print_sweep(table := get_sweep(sweep, node), as_json=as_json, with_advice=False)
     is_saved = out is None or _save(table, node, out)
     missing = table.get("missing", 0)  # an earlier release does not know
@@ -103,7 +101,7 @@ def wait_for_sweep(sweep: str, node: MeshConnection, out: Path | None, *, as_jso
             advice = resume_advice(table)
         if table.get("unconfirmed_usd"):
             print_status(explain_unconfirmed(table["unconfirmed_usd"]))
-        print_status(f"error: {left} of {len(table['members']) + missing} jobs {outcome}; {advice}")
+        print_status(f"error: {left} of {counted(len(table['members']) + missing, 'job')} {outcome}; {advice}")
     if left or not is_saved:
         click.get_current_context().exit(1)
 

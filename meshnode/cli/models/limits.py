@@ -13,6 +13,7 @@ from meshnode.cli.connection.http_client import get, post
 from meshnode.cli.connection.mesh_connection import MeshConnection
 from meshnode.core.text.counts import counted
 from meshnode.core.text.money import absent_node_names, amount, dollars, explain_unconfirmed
+from meshnode.core.text.suggestions import did_you_mean
 
 
 @click.command()
@@ -52,7 +53,8 @@ def limit(node: MeshConnection, as_json: bool, **given: Any) -> None:
             offered = {one["model"] for one in get(node, "/models")}
             if given["model"] not in offered:
                 available = ", ".join(sorted(offered)) or "none"
-                print_status(f"no node offers a model {given['model']!r} at present; available: {available}")
+                hint = did_you_mean(given["model"], offered, end=" ")
+                print_status(f"no node offers a model {given['model']!r} at present; {hint}available: {available}")
         return
     found = get(node, "/models/limits")
     if as_json:
@@ -65,7 +67,9 @@ def limit(node: MeshConnection, as_json: bool, **given: Any) -> None:
         (one["for"], one["name"], _format_limits(one), dollars(one["spent_usd"]) if "spent_usd" in one else None)
         for one in found["limits"]
     ]
-    print_table(("for", "name", "limit", "#spent"), rows)
+    print_table(("for", "name", "limit", "#charged"), rows)
+    if any(one.get("spent_usd") for one in found["limits"]):
+        print_status("charges include any unconfirmed spend, which `meshnode spend` shows separately")
     for what, count in found["waiting"].items():
         print_status(f"{counted(count, 'call')} waiting for {what}")
 
@@ -86,7 +90,9 @@ def spend(node: MeshConnection, as_json: bool, by: str, since: str | None) -> No
         columns = (by, "#USD", "#calls", "#tokens in", "#tokens out")
         print_table(columns, [_row(by, one) for one in found if one[by] or one["calls"]])
         if unpriced := sum(one["unpriced_calls"] for one in found):
-            print_status(f"{unpriced} calls used models without a known price: set price_input and price_output")
+            print_status(
+                f"{counted(unpriced, 'call')} used models without a known price: set price_input and price_output"
+            )
         if unconfirmed := sum(one.get("unconfirmed_usd", 0.0) for one in found):
             print_status(explain_unconfirmed(unconfirmed))
     else:
@@ -105,12 +111,12 @@ def _row(by: str, one: dict[str, Any]) -> tuple[object, ...]:
 def _format_limits(rules: dict[str, Any]) -> str:
     budget = rules["budget_usd"]
     parts = [
-        ("{:,} requests a minute", rules["requests_per_minute"]),
-        ("{:,} tokens a minute", rules["tokens_per_minute"]),
-        ("{:,} concurrent calls", rules["parallel"]),
-        ("{}", None if budget is None else dollars(budget)),
+        rules["requests_per_minute"] and f"{counted(rules['requests_per_minute'], 'request')} a minute",
+        rules["tokens_per_minute"] and f"{counted(rules['tokens_per_minute'], 'token')} a minute",
+        rules["parallel"] and counted(rules["parallel"], "concurrent call"),
+        None if budget is None else dollars(budget),
     ]
-    summary = ", ".join(form.format(value) for form, value in parts if value is not None)
+    summary = ", ".join(filter(None, parts))
     if "endpoint" in rules:
         return f"{summary}, learned from endpoint {rules['endpoint']}"
     return summary + (f" a {rules['budget_per']}" if rules["budget_per"] in ("day", "month") else "")

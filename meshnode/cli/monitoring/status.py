@@ -48,7 +48,7 @@ def members(releases: bool, node: MeshConnection, as_json: bool) -> None:
                 one["name"],
                 one["state"],
                 f"via {names.get(one['relay'], 'no relay')}" if one.get("outbound_only") else one["address"],
-                _milliseconds(one.get("round_trip_s")),
+                _milliseconds(None if one["state"] in ("left", "dead") else one.get("round_trip_s")),
                 load(one),
                 job_load(one),
                 one["role"],
@@ -162,6 +162,9 @@ def _overview(status: dict[str, Any]) -> dict[str, Any]:
     log, security = status.get("log") or {}, status.get("security") or {}
     shown = {name: value for name, value in status.items() if name not in ("channels", "votes")}
     shown["log"] = log.get("failed") and f"cannot be written: {log['failed']}"
+    if not status.get("leader") and (status.get("failure_tolerance") or 0) > 0:  # gossip notices a cut later
+        shown["failure_tolerance"] = "unknown"
+        shown["durability"] = "unknown while this node has no leader"
     if security.get("encrypted"):
         revoked = f"; revoked: {', '.join(security['revoked'])}" if security.get("revoked") else ""
         certificates = " and node certificates" if security.get("certificates") else ""

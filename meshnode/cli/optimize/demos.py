@@ -22,6 +22,7 @@ from meshnode.cli.optimize.selection_report import describe_tolerance, print_sel
 from meshnode.cli.runs.detached import check_detach, detach_options, submit_detached
 from meshnode.cli.runs.resume_hint import with_resume_hint
 from meshnode.core.text.counts import counted
+from meshnode.core.text.suggestions import did_you_mean
 from meshnode.errors import MeshError, UnknownMethod
 
 if TYPE_CHECKING:
@@ -120,7 +121,8 @@ def select(
         _print_estimate(estimate, options.get("tolerate"))
     if dry_run:
         if not estimate:
-            raise UnknownMethod(f"no node can run {program!r}; see `meshnode programs`")
+            hint = did_you_mean(program, (one["name"] for one in get(node, "/programs")), end=" ")
+            raise UnknownMethod(f"no node can run {program!r}; {hint}see `meshnode programs`")
         if as_json:
             print_json(estimate)
         return
@@ -167,8 +169,10 @@ def verify(file: Path) -> None:
     signers = len(chosen.proof.certificate.signatures)
     runs = sum(bool(trace) for trace in chosen.traces)
     print_line(
-        f"holds: {len(chosen.demos)} demos, digest {chosen.digest}, {runs} with a recorded trace, "
-        f"{signers} of {len(chosen.proof.validators)} validators signed, {describe_tolerance(_plain(chosen))}"
+        f"the proof is valid: {counted(len(chosen.demos), 'demo')}, digest {chosen.digest}, "
+        f"{runs} with a recorded trace, "
+        f"{signers} of {counted(len(chosen.proof.validators), 'validator')} signed, "
+        f"{describe_tolerance(_plain(chosen))}"
     )
 
 

@@ -34,7 +34,7 @@ def report(result: dict[str, Any], out: Path | None, *, as_json: bool) -> None:
         budget_usd = result.get("advised_budget_usd")
         hint = f"; {resume_hint(result.get('run'), budget_usd)}" if budget_usd else ""
         trials = counted(len(result["trials"]), "trial")
-        best = "the best of them" if result["best"] else "the unchanged program"
+        best = f"trial {result['best']}" if result["best"] else "the unchanged program"
         print_status(f"the budget was used up after {trials}, and {best} is kept{hint}")
     print_warnings(result)
     if is_retrieval(result["state"].get("demos")):
@@ -54,10 +54,10 @@ def report(result: dict[str, Any], out: Path | None, *, as_json: bool) -> None:
             **({"model": result["state"]["mesh_model"]} if "mesh_model" in result["state"] else {}),
             **target_pairs(result),
             "trials": f"{len(result['trials'])} ({dropped} dropped early)" if dropped else len(result["trials"]),
-            "scored on": f"{result['examples']} examples",
-            "demos from": f"{result['train']} examples",
+            "scored on": counted(result["examples"], "example"),
+            "demos from": counted(result["train"], "example"),
             "program runs": result["evaluated"],
-            **({"cached": f"{result['cached']:,} rows"} if "cached" in result else {}),
+            **({"cached": counted(result["cached"], "row")} if "cached" in result else {}),
             **failure_pairs(result),
             "time": f"{result['seconds']:.2f} s",
             **({"spent": format_spend(result["spent"])} if "spent" in result else {}),
@@ -75,7 +75,7 @@ def held_out_pairs(held_out: dict[str, Any] | None, best: int, base: str = "the 
     if held_out is None:
         return {"improvement": "not established without a held-out score; give --test FILE" if best else NO_GAIN}
     details = [f"95 % interval {format_interval(held_out)}"] if held_out["interval"] else []
-    details.append(f"{held_out['examples']} test examples")
+    details.append(counted(held_out["examples"], "test example"))
     details += [f"{held_out[name]} {name}" for name in ("failed", "cached") if held_out.get(name)]
     low, high = held_out["difference_interval"]
     is_worse = why_worse({"held_out": held_out}) is not None

@@ -9,8 +9,15 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from meshnode.cli.common.output import print_json, print_line, print_pairs, print_status, print_table
-from meshnode.cli.common.warning_output import print_warning, print_warnings
+from meshnode.cli.common.output import (
+    print_gap,
+    print_json,
+    print_line,
+    print_pairs,
+    print_status,
+    print_table,
+)
+from meshnode.cli.common.warning_output import print_once, print_warning, print_warnings
 from meshnode.cli.optimize.report import held_out_pairs
 from meshnode.cli.optimize.result_file import print_loading
 from meshnode.cli.optimize.selection_file import write_selection
@@ -34,9 +41,8 @@ def round_view(program: str) -> Iterator[Callable[[dict[str, Any]], None]]:
     def show(progress: dict[str, Any]) -> None:
         nonlocal before
         if "round" not in progress:  # a detached selection between two coordinators
-            if (waiting := progress.get("waiting")) and waiting != before:
-                print_status(f"{program}: {waiting}")
-                before = waiting
+            if progress.get("waiting"):
+                print_once(f"{program}: {progress['waiting']}")
             return
         current = RoundProgress(**progress["round"])
         quarter = 4 * current.scored // max(1, current.candidates) if current.phase == "commitments" else 0
@@ -91,7 +97,7 @@ def print_selection(found: dict[str, Any], *, as_json: bool, is_brief: bool = Fa
         doubt = " That may be chance." if tested["difference_interval"][1] >= 0 else ""
         print_verdict(
             f"The program scores better without demos: {tested['base_score']:.2f}, against {tested['score']:.2f} with "
-            f"them, on {tested['examples']} held-out examples.{doubt}"
+            f"them, on {counted(tested['examples'], 'held-out example')}.{doubt}"
         )
     if as_json:
         print_json(found)
@@ -139,7 +145,7 @@ def print_sizes(sizes: Iterable[Mapping[str, Any]], chosen: int | None) -> None:
         for one in sizes
     ]
     if rows:
-        print_line("")
+        print_gap()
         columns = ("#demos", "#search score", "#examples", "#prompt tokens", "#USD per 1,000 calls", "")
         print_table(columns, rows, title="sizes tried; the chosen one's search score is optimistic")
 
@@ -181,7 +187,7 @@ def _print_demos(found: Mapping[str, Any], most: int, file: Path | None) -> None
     if more := len(found["demos"]) - len(rows):
         command = f"meshnode runs show {found['run']} --json" if found.get("run") else "--json"
         print_line(f"and {counted(more, 'more demo')}; see {file or f'`{command}`'}")
-        print_line("")
+        print_gap()
 
 
 def _host_names(found: Mapping[str, Any], node_ids: Iterable[str]) -> str:

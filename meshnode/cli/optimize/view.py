@@ -10,8 +10,9 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
-from meshnode.cli.common.output import print_status, result_stream
+from meshnode.cli.common.output import output_width, print_gap, print_rendered
 from meshnode.cli.common.plot import plot
+from meshnode.cli.common.warning_output import print_once
 from meshnode.core.text.money import amount, dollars
 from meshnode.core.text.terminal_escaping import visible
 
@@ -33,15 +34,9 @@ _MARKS = {"same": ("", "", "dim"), "removed": ("[-", "-]", "red"), "added": ("{+
 def live_view(program: str) -> Iterator[Callable[[Progress | OptimizationProgress], None]]:
     """Show progress in place on a terminal, and only the reasons for waiting elsewhere."""
     if not sys.stderr.isatty():
-        reasons = [""]
-
-        def report(progress: Progress | OptimizationProgress) -> None:
-            waiting = progress.get("waiting") if isinstance(progress, Mapping) else progress.waiting
-            if waiting and waiting != reasons[0]:
-                print_status(waiting)
-            reasons[0] = waiting or ""
-
-        yield report
+        yield lambda progress: print_once(
+            progress.get("waiting") if isinstance(progress, Mapping) else progress.waiting
+        )
         return
     import msgspec
     from rich.console import Console
@@ -59,11 +54,8 @@ def live_view(program: str) -> Iterator[Callable[[Progress | OptimizationProgres
 
 def print_view(program: str, progress: Progress) -> None:
     """Print the view once, to stdout."""
-    from rich.console import Console
-
-    console = Console(file=result_stream(), highlight=False)
-    console.print()
-    console.print(render(program, progress, console.width, 1000))
+    print_gap()
+    print_rendered(render(program, progress, output_width(), 1000))
 
 
 def render(program: str, progress: Progress, width: int, height: int) -> RenderableType:

@@ -13,18 +13,27 @@ import click
 
 from meshnode.cli.common.file_options import FILE
 from meshnode.cli.common.options import json_option, runs_option
-from meshnode.cli.common.output import CELL, brief, print_json, print_pairs, print_status, print_table, print_text
+from meshnode.cli.common.output import (
+    CELL,
+    print_gap,
+    print_json,
+    print_pairs,
+    print_status,
+    print_table,
+    print_text,
+)
 from meshnode.cli.common.plot import plot
 from meshnode.cli.common.warning_output import print_warnings
 from meshnode.cli.connection.flags import mesh_options
 from meshnode.cli.connection.http_client import post
 from meshnode.cli.connection.mesh_connection import MeshConnection
 from meshnode.cli.jobs.sweeps import get_sweep, print_sweep
-from meshnode.cli.optimize.report import held_out_pairs, print_trials
-from meshnode.cli.optimize.selection_report import print_sizes, selection_score_pairs
+from meshnode.cli.optimize.report import print_trials
+from meshnode.cli.optimize.selection_report import print_sizes
 from meshnode.cli.runs import control as run_control
 from meshnode.cli.runs.lookup import NotOneRun, broken_uploads, detached_statuses, load_run, newest_runs
 from meshnode.cli.runs.rescore import rescore
+from meshnode.cli.runs.resume_hint import print_continuation
 from meshnode.core.host.saved_mesh import load_saved_mesh
 from meshnode.core.text.counts import counted
 from meshnode.core.text.money import amount
@@ -100,8 +109,6 @@ def show(
     """
     import msgspec
 
-    from meshnode.storage.run_liveness import resume_hint
-
     shows_rows = rows or failed or worst is not None
     try:
         stored = load_run(run, url, node)
@@ -140,8 +147,7 @@ def show(
     _print(found, trials, models, curve, unit, conditions)
     _print_score_history(observed, found.created)
     print_warnings(found.summary or {})
-    if (how := resume_hint(found)) is not None:
-        print_status(f"to resume this run, {how}")
+    print_continuation(found, node)
 
 
 @runs.command()
@@ -285,39 +291,11 @@ def _print(
     unit: str,
     conditions: dict[str, Any] | None = None,
 ) -> None:
-    from meshnode.cli.runs.rows import format_spend, score_pairs
-    from meshnode.evaluation.budget_check import BUDGET_CHECKED
-    from meshnode.evaluation.conditions import labeled, mixed
-    from meshnode.evaluation.pinning import PINNED
-    from meshnode.jobs.receipt import receipt_pairs
+    from meshnode.cli.runs.overview import overview_pairs
     from meshnode.runs import title_of
-    from meshnode.storage.pruning import AUTOSAVED
-    from meshnode.storage.run_liveness import MESH_STATUS, run_status
-    from meshnode.storage.runs import MESH
+    from meshnode.storage.run_liveness import run_status
 
-    hidden = (MESH_STATUS, "warning") if _score(run) else (MESH_STATUS, "warning", "score")
-    summary = {name: value for name, value in (run.summary or {}).items() if name not in hidden}
-    shown = {name: value for name, value in summary.items() if not isinstance(value, dict | list | None)}
-    if "score" in summary:
-        shown |= {name: value for name, value in score_pairs(summary).items() if name != "score"}
-    if examples := shown.pop("score_examples", None):
-        shown["score"] = f"{summary['score']:.2f}, the best on {examples:,} examples"
-    if (source := shown.pop("score_from", "held-out")) != "held-out":
-        shown["score"] = f"{summary['score']:g}, from {source}"
-    if latency := summary.get("latency_s"):
-        shown["latency"] = f"median {latency['median']:g} s, p95 {latency['p95']:g} s"
-    tested = held_out_pairs(summary["held_out"], summary["best"]) if "held_out" in summary else {}
-    if run.kind == "selection" and "score" in summary:
-        search = None if tested else summary["score"]
-        tested = selection_score_pairs(summary.get("held_out"), summary.get("demos"), search)
-        shown = {name: value for name, value in shown.items() if name not in ("score", "best")}
-    settings = {
-        "state given" if name == "state" else name: value  # a digest; the label "state" shows the run's status
-        for name, value in run.settings.items()
-        if name not in (AUTOSAVED, BUDGET_CHECKED, MESH, PINNED)
-        and value not in (None, {}, [])
-        and not isinstance(value, list)
-    }
+    summary = run.summary or {}
     print_pairs(
         {
             **summary.get("report", {}),
@@ -326,16 +304,7 @@ def _print(
             "program": title_of(run),
             "state": run_status(run),
             "began": _when(run.created),
-            **settings,
-            **({"pinned": "variables"} if PINNED in run.settings else {}),
-            **{label: brief(text) for label, text in labeled(conditions or {}).items()},
-            **(
-                {"mixed": "; ".join(changes)} if "mixed" not in summary and (changes := mixed(conditions or {})) else {}
-            ),
-            **tested,
-            **shown,
-            **receipt_pairs(summary.get("receipt", {})),
-            **({"spent": format_spend(summary["spent"])} if "spent" in summary else {}),
+            **overview_pairs(run, conditions or {}),
         }
     )
     if run.kind == "selection":
@@ -360,7 +329,8 @@ def _print(
     if trials:
         print_trials(trials)
     if len({score for _, score in curve}) > 1:  # a constant score is not worth plotting
-        print_text("\nscore" + (" of each trial, and the best so far" if trials else " so far, by example"))
+        print_gap()
+        print_text("score" + (" of each trial, and the best so far" if trials else " so far, by example"))
         print_text("\n".join(plot(curve, unit=unit)))
 
 
@@ -374,11 +344,15 @@ def _print_score_history(history: ScoreHistory, began: float) -> None:
     for one in sorted(history.evaluations, key=lambda one: (-one.examples, -one.score)):
         instructions = line_of(history.prompts[one.prompt] or None, CELL)
         prompts.setdefault(one.prompt, (f"{one.score:.2f}", one.examples, one.demos, instructions))
-    print_text(f"\n{len(history.evaluations):,} evaluations of {len(prompts):,} prompts; --json has them in full")
+    print_gap()
+    print_text(
+        f"{counted(len(history.evaluations), 'evaluation')} of {counted(len(prompts), 'prompt')}; --json has them all"
+    )
     print_table(("#score", "#examples", "#demos", "instructions"), list(prompts.values())[:PROMPTS])
     curve = [(round(one.at - began, 1), one.score) for one in history.evaluations if one.examples == best.examples]
     if len({score for _, score in curve}) > 1:
-        print_text(f"\nscore of each evaluation on {best.examples:,} examples, and the best so far")
+        print_gap()
+        print_text(f"score of each evaluation on {counted(best.examples, 'example')}, and the best so far")
         print_text("\n".join(plot(curve, unit=" s")))
 
 

@@ -75,6 +75,9 @@ def status(run: str | None, limit: int | None, node: MeshConnection, as_json: bo
             "reason",
         )
         listed = get(node, f"/detached-runs?limit={limit or LISTED}")
+        if not listed:
+            print_status("this mesh has no detached runs or jobs; `meshnode runs list` shows all stored runs")
+            return
         runs = (one | {"score": format_score(one), "spent": format_run_spend(one)} for one in listed)
         print_table(columns, ([one.get(key.lstrip("#")) for key in columns] for one in runs))
         if limit is None and len(listed) == LISTED:
@@ -349,7 +352,9 @@ def _report_unfinished(status: dict[str, Any], best: dict[str, Any] | None, *, o
     if as_json:
         print_json(status | (best or {}))
         return
-    print_run_status(status, as_json=False, with_advice=False)  # the error that follows has it
+    if status["status"] in ("paused", "failed"):
+        status = status | {"reason": "", "pause": None}  # the error that follows has the reason and the advice
+    print_run_status(status, as_json=False)
     if best is not None:
         trial = f"trial {best['best']}, score {best['score']:.2f} (base {best['base_score']:.2f})"
         print_pairs({"best state": f"{trial}, " + ("write it with --out STATE.json" if out is None else f"in {out}")})

@@ -87,7 +87,7 @@ def submit_detached(
     return [status["run"] for status in statuses]
 
 
-def print_run_status(status: Mapping[str, Any], *, as_json: bool, with_advice: bool = True) -> None:
+def print_run_status(status: Mapping[str, Any], *, as_json: bool) -> None:
     """Print one run's status and warnings."""
     print_warnings(status)
     if as_json:
@@ -114,7 +114,7 @@ def print_run_status(status: Mapping[str, Any], *, as_json: bool, with_advice: b
     )
     if status["status"] == "paused" and status.get("unconfirmed_usd"):
         print_status(explain_unconfirmed(status["unconfirmed_usd"]))
-    if with_advice and status.get("pause"):
+    if status.get("pause"):
         print_status(status["pause"]["advice"])
 
 

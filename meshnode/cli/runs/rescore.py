@@ -15,7 +15,9 @@ from meshnode.cli.common.warning_output import print_warning, print_warnings
 from meshnode.cli.connection.flags import app_options, mesh_options
 from meshnode.cli.connection.mesh_connection import MeshConnection
 from meshnode.cli.runs.lookup import load_run
+from meshnode.cli.runs.resume_hint import print_continuation, with_resume_hint
 from meshnode.core.run_warnings import listen_for_warnings, warn
+from meshnode.core.text.counts import counted
 
 
 @click.command()
@@ -51,6 +53,7 @@ def rescore(
     from meshnode.evaluation.metrics import is_built_in
     from meshnode.evaluation.results import Row, Spent, row_from_json
     from meshnode.runs.rescoring import score_here
+    from meshnode.storage.run_liveness import run_status
 
     # --node and --seed say where the run is stored, also with an app.
     client = HttpProgramClient(node) if node.app is None else program_client(replace(node, node=None, seeds=()))
@@ -69,7 +72,8 @@ def rescore(
     reserve_stdout()
     with load_run(run, url, node if url is None else None) as stored, listen_for_warnings(print_warning):
         score = score_here(metrics) if node.app is None and all(map(is_built_in, metrics)) else score_in_workers
-        result = stored.rescore_with(score, metrics, name=name).summary()
+        with with_resume_hint(lambda: None):
+            result = stored.rescore_with(score, metrics, name=name).summary()
     if as_json:
         print_json({**result, "rescored_from": stored.run_id})
     else:
@@ -78,7 +82,9 @@ def rescore(
         print_pairs({**score_pairs(result), **counts, **spent, "run": result["run"]})
     print_warnings(result)
     if result["failed"]:
-        print_status(
-            f"{result['failed']} rows failed; for the errors, run `meshnode runs show {result['run']} --failed`"
-        )
+        print_status(f"{counted(result['failed'], 'row')} failed; see `meshnode runs show {result['run']} --failed`")
+    status = run_status(stored.run)
+    if status != "done":
+        print_warning(f"run {stored.run_id} is not complete ({status}), so rows may be missing")
+        print_continuation(stored.run, node)
     exit_by_score([result], None)

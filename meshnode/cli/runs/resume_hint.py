@@ -5,14 +5,20 @@ from __future__ import annotations
 import shlex
 import sys
 from collections.abc import Callable, Collection, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
+from typing import TYPE_CHECKING
 
 import click
 
 from meshnode.cli.common.output import print_status
+from meshnode.cli.connection.http_client import get
+from meshnode.cli.connection.mesh_connection import MeshConnection
 from meshnode.core.budget_advice import advised_budget, budget_argument
 from meshnode.core.legacy_errors import run_of
-from meshnode.errors import BudgetUsedUp, Unreachable
+from meshnode.errors import BudgetUsedUp, MeshError, Unreachable
+
+if TYPE_CHECKING:
+    from meshnode.storage.runs import Run
 
 
 @contextmanager
@@ -31,6 +37,30 @@ def with_resume_hint(run: Callable[[], str | None]) -> Iterator[None]:
             raise
         hint = resume_hint(run_id, budget_usd)
         raise type(error)(f"{error}{'' if str(error).endswith('?') else ';'} {hint}") from None
+
+
+def print_continuation(run: Run, node: MeshConnection) -> None:
+    """Print how to continue a stored run, if it is paused, stopped or interrupted."""
+    from meshnode.storage import run_liveness
+
+    status = run_liveness.run_status(run)
+    if run.settings.get("detached"):
+        if status == "paused":
+            print_status(_pause_advice(run.run_id, node))
+    elif status == "stopped" or run_liveness.resume_hint(run):
+        source = run.settings.get("rescored_from")
+        if source is None:
+            print_status(f"to resume run {run.run_id}, {run_liveness.how_to_resume(run)}")
+        else:
+            print_status(f"to score all rows, repeat `meshnode runs rescore {source}`")
+
+
+def _pause_advice(run_id: str, node: MeshConnection) -> str:
+    with suppress(MeshError):  # the run may belong to another mesh on this machine
+        pause = get(node, f"/detached-runs/{run_id}").get("pause")
+        if pause:
+            return str(pause["advice"])
+    return f"to continue it, see `meshnode runs status {run_id}`"
 
 
 def resume_command(arguments: Sequence[str], run: str, without: Collection[str] = ()) -> str:

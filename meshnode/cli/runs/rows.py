@@ -107,12 +107,12 @@ def print_comparison(before: StoredRun, after: StoredRun, most: int) -> None:
         }
     )
     if unpaired := found.only_first + found.only_second:
-        print_line(f"{unpaired} examples are in one of the runs only and were left out")
+        print_line(f"left out {counted(unpaired, 'example')} that only one of the runs has")
     if found.duplicates:
-        print_line(f"{found.duplicates} rows repeat an earlier example, and add no evidence")
+        print_line(f"no evidence comes from {counted(found.duplicates, 'row')} with a repeated example")
     if found.infrastructure_failed:
         print_line(
-            f"{found.infrastructure_failed} examples had infrastructure failures and were left out; {RETRY_HINT}"
+            f"left out {counted(found.infrastructure_failed, 'example')} with infrastructure failures; {RETRY_HINT}"
         )
     if shown := found.changed[:most]:
         old = {row.index: row for row in before.rows(indexes=[pair.first for pair in shown])}
@@ -173,7 +173,7 @@ def score_pairs(result: Mapping[str, Any]) -> dict[str, object]:
         "interval": (interval := format_interval(result)) and f"{interval} (95 %)",
         **{f"score {name}": f"{score:.2f}" for name, score in result.get("scores", {}).items()},
         "truncated": result.get("truncated"),
-        "cached": (count := result.get("cached")) and f"{count:,} of {result['examples']:,} rows",
+        "cached": (count := result.get("cached")) and f"{count:,} of {counted(result['examples'], 'row')}",
     }
     return {name: value for name, value in pairs.items() if value}
 
@@ -184,6 +184,10 @@ def format_spend(spent: Mapping[str, Any]) -> str:
     unpriced = spent.get("unpriced_calls", 0)  # missing in older runs
     cost = dollars_spent(spent["usd"], spent.get("lacks"))
     if unpriced:
-        cost = "the price is not known" if unpriced == calls else f"{cost} and {unpriced:,} calls without a known price"
+        cost = (
+            "the price is not known"
+            if unpriced == calls
+            else f"{cost} and {counted(unpriced, 'call')} without a known price"
+        )
     cost += plus_unconfirmed(spent.get("unconfirmed_usd"))
-    return f"{cost}, {counted(calls, 'call')}, {tokens:,} tokens"
+    return f"{cost}, {counted(calls, 'call')}, {counted(tokens, 'token')}"

@@ -15,6 +15,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Literal
 
+from meshnode.core.text.counts import counted
 from meshnode.errors import InvalidInput
 from meshnode.evaluation.datasets.code_pages import warn_of_data
 from meshnode.evaluation.datasets.file_source import MAX_LINE_BYTES, Text
@@ -60,7 +61,7 @@ def read_table(text: Text, *, has_table_extension: bool, header: bool = True) ->
 
     def check(row: Row, names: Sequence[str]) -> None:
         if any(cell.strip() for cell in row.cells[len(names) :]) or (len(row.cells) == 1 < len(names)):
-            detail = f"{len(row.cells)} cells, but {len(names)} columns: {', '.join(names)}"
+            detail = f"{counted(len(row.cells), 'cell')}, but {counted(len(names), 'column')}: {', '.join(names)}"
             raise InvalidInput(f"{text.name}, line {row.number}: {detail}; {_QUOTES}")
 
     rows = _rows(dialect, itertools.chain(sample[skipped:], lines), text.name, width, skipped + 1)

@@ -27,7 +27,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import cache, lru_cache
 from typing import TYPE_CHECKING, Any, TypeAlias
 
-from meshnode.core.text.suggestions import other_case
+from meshnode.core.text.suggestions import did_you_mean, other_case
 from meshnode.errors import UnknownMethod
 from meshnode.evaluation.metrics.answer_extraction import choice_of, final_text, number_of
 from meshnode.evaluation.metrics.answer_normalization import are_equal, normalize_together, text_of, words_of
@@ -65,8 +65,9 @@ def find(name: str, own: Mapping[str, Metric] | None = None) -> Metric:
     if metric is None:
         known = ", ".join(sorted({*METRICS, *(own or {})} - _OF_ONE_KIND))
         kinds = " and ".join(sorted(_OF_ONE_KIND))
+        hint = did_you_mean(name, {*METRICS, *(own or {})}, end=" ")
         raise UnknownMethod(
-            f"no metric {name!r}; available: {known}; for specific answer types {kinds}; declare your "
+            f"no metric {name!r}; {hint}available: {known}; for specific answer types {kinds}; declare your "
             f"own with @app.metric({name!r})"
         )
     return metric

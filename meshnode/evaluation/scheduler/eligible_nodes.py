@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 
 from meshnode.core.host.setup_advice import add_node, start_with
+from meshnode.core.text.suggestions import did_you_mean
 from meshnode.errors import (
     InvalidInput,
     MeshError,
@@ -75,8 +76,10 @@ def no_eligible_node_error(others: Iterable[Member], program: str, tags: Mapping
         return Unreachable(f"no other node is alive in this mesh; {add_node()}, or evaluate locally")
     able = [member for member in nodes if program in member.programs]
     if not able:
-        known = ", ".join(sorted({name for member in nodes for name in member.programs})) or "no program at all"
-        return UnknownMethod(f"none of {len(nodes)} other nodes has the program {program!r}; they have: {known}")
+        offered = sorted({name for member in nodes for name in member.programs})
+        known = ", ".join(offered) or "no program at all"
+        hint = did_you_mean(program, offered, end=" ")
+        return UnknownMethod(f"no other node has the program {program!r}; {hint}they have: {known}")
     if not any(member.slots for member in able):
         names = ", ".join(sorted(member.name for member in able))
         return Unreachable(

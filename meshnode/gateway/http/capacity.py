@@ -10,6 +10,7 @@ import resource
 from collections import Counter
 from typing import NamedTuple
 
+from meshnode.core.text.counts import counted
 from meshnode.errors import Overloaded
 
 MAX_CONNECTIONS = 12_288
@@ -54,7 +55,9 @@ class RequestLimiter:
         ):
             raise Overloaded("API keys have too many requests in flight on this node; retry shortly", retry_after_s=1.0)
         if self.requests >= self._max_requests:
-            raise Overloaded(f"this node has {self.requests} requests in flight; retry shortly", retry_after_s=1.0)
+            raise Overloaded(
+                f"this node has {counted(self.requests, 'request')} in flight; retry shortly", retry_after_s=1.0
+            )
         self.requests += 1
         if client:
             self.by_client[client] += 1

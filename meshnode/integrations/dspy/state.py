@@ -21,6 +21,7 @@ import dspy
 import msgspec
 
 from meshnode.core.run_warnings import warn
+from meshnode.core.text.counts import counted
 from meshnode.errors import AppError, InvalidInput
 from meshnode.integrations.dspy.codec import Classes, decode, encode, fields_of
 from meshnode.integrations.dspy.lm_serialization import check_sampling, describe, from_saved, make
@@ -179,7 +180,9 @@ def _signature(name: str, given: Any, signature: Any, is_saved: bool) -> Any:
     if given.keys() != {"instructions", "fields"} or type(given["instructions"]) is not str or type(texts) is not list:
         raise InvalidInput(f"{name}: a signature must have instructions (a string) and fields (a list)")
     if len(texts) != len(signature.fields):
-        raise InvalidInput(f"{name}: its signature has {len(signature.fields)} fields, the state {len(texts)}")
+        raise InvalidInput(
+            f"{name}: its signature has {counted(len(signature.fields), 'field')}, the state {len(texts)}"
+        )
     for text in texts:
         if type(text) is not dict or text.keys() != {"prefix", "description"}:
             raise InvalidInput(f"{name}: a field must consist of a prefix and a description")

@@ -14,6 +14,7 @@ from consensus.machines.ledger import NANO, Kind, Per, Rules
 from consensus.machines.runs import sweep_of
 from meshnode.core.config.limits import MIN_TOKENS
 from meshnode.core.config.models import ModelSettings
+from meshnode.core.text.counts import counted
 from meshnode.core.text.money import dollars
 from meshnode.core.text.suggestions import did_you_mean
 from meshnode.errors import InvalidInput
@@ -132,7 +133,7 @@ def format_limit(rules: Rules, kind: Kind) -> str:
         case "tokens":
             return f"{rules.tokens:,} tokens a minute"
         case "parallel":
-            return f"{rules.parallel:,} concurrent calls"
+            return counted(rules.parallel, "concurrent call")
         case "money":
             return dollars(rules.money / NANO) + ("" if rules.per == "ever" else f" a {rules.per}")
 

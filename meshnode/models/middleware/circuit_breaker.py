@@ -14,6 +14,7 @@ from collections.abc import Callable
 
 from channels.rng import chance
 from meshnode.core.backoff import backoff_delay
+from meshnode.core.text.counts import counted
 from meshnode.errors import MeshError, MeshTimeout, Unreachable
 from meshnode.models.middleware.fair_queue import Flow, flow_of
 from meshnode.models.request_types import Answer, Backend, Call, Usage
@@ -68,7 +69,7 @@ class Breaker:
         now = asyncio.get_running_loop().time()
         if now < self._next_try:
             wait_s = self._next_try - now
-            raise Unreachable(f"{self.reason} ({self.failures} times in a row)", retry_after_s=wait_s)
+            raise Unreachable(f"{self.reason} ({counted(self.failures, 'time')} in a row)", retry_after_s=wait_s)
         self._next_try = now + self._pause_now_s * chance.uniform(0.8, 1.2)
         self._pause_now_s = backoff_delay(self._pause_now_s, self.pause_max_s)
 

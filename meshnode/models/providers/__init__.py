@@ -17,6 +17,7 @@ from importlib.metadata import entry_points
 from typing import Protocol, TypeAlias, runtime_checkable
 
 from meshnode.core.config.models import ModelSettings
+from meshnode.core.text.suggestions import did_you_mean
 from meshnode.errors import ConfigError
 from meshnode.models.providers.anthropic import Anthropic
 from meshnode.models.providers.gemini import Gemini
@@ -83,6 +84,7 @@ def provider_of(settings: ModelSettings, key: str | None = None) -> Provider:
         plugins = entry_points(group=GROUP)
         if settings.api not in plugins.names:
             known = ", ".join(sorted({*_BUILT_IN, *plugins.names}))
-            raise ConfigError(f"api {settings.api!r}: there is no such provider; available: {known}")
+            hint = did_you_mean(settings.api, {*_BUILT_IN, *plugins.names}, end=" ")
+            raise ConfigError(f"api {settings.api!r}: there is no such provider; {hint}available: {known}")
         factory = plugins[settings.api].load()
     return factory(settings, key)

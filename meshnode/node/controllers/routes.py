@@ -17,6 +17,7 @@ from starlette.routing import Route
 
 from meshnode.core.audit import audit
 from meshnode.core.fan_out import MAX_POLLED, request_all
+from meshnode.core.text.suggestions import did_you_mean
 from meshnode.errors import InvalidInput
 from meshnode.gateway.http.request_body import parse_body
 from meshnode.mesh import Member
@@ -76,7 +77,8 @@ async def _allow(node: ServedNode, kind: str, wanted: AdviceAction) -> list[str]
     values = {name: value for name, value in given.items() if value is not msgspec.UNSET}
     members = [member for member in _living(node) if wanted.node in (None, member.name, member.node_id)]
     if not members:
-        raise InvalidInput(f"no live node is named {wanted.node!r}")
+        hint = did_you_mean(wanted.node or "", (member.name for member in _living(node)), end=" ")
+        raise InvalidInput(f"no live node is named {wanted.node!r}; {hint}see `meshnode members`")
     done = await _fan_out(node, members, ConfigureController(kind, values))
     if not done:
         raise InvalidInput("none of these nodes has controllers: they are clients, or of an older release")

@@ -19,6 +19,7 @@ from channels.errors import Fault
 from channels.text import with_readable_text
 from channels.transport import Channel, ChannelName, Channels, FaultError, Incoming, Reply
 from meshnode.core.decode_errors import UNDECODABLE
+from meshnode.core.text.suggestions import did_you_mean
 from meshnode.core.tracebacks import redacted_fault
 from meshnode.core.tracing import OpenSpan, SpanRecorder, await_within, last_opened_span
 from meshnode.errors import MeshError, Unreachable
@@ -250,7 +251,8 @@ class Dispatch:
 
     def _unknown(self, command: str) -> str:
         known = ", ".join(self.methods()) or "none"
-        return f"{self._node_name} has no handler {command!r}; its handlers: {known}"
+        hint = did_you_mean(command, self.methods(), end=" ")
+        return f"{self._node_name} has no handler {command!r}; {hint}its handlers: {known}"
 
     def _fault(self, error: BaseException) -> FaultError:
         """Count an exception and convert it to an error response."""

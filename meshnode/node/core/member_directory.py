@@ -7,10 +7,12 @@ import time
 from bisect import bisect_left, insort
 from collections import OrderedDict
 from collections.abc import Callable, Mapping
+from itertools import islice
 from weakref import WeakSet
 
 from meshnode.core.runtime.lifetime import Lifetime
 from meshnode.core.runtime.streams import Stream
+from meshnode.core.text.suggestions import MAX_COMPARED, did_you_mean
 from meshnode.errors import Unreachable
 from meshnode.mesh import Member, MemberChange
 
@@ -140,7 +142,8 @@ class MemberDirectory:
             return peer
         holders = self._by_name.get(peer)
         if not holders:
-            raise Unreachable(f"no member is named {peer!r}; `meshnode members` lists them")
+            hint = did_you_mean(peer, islice(self._by_name, MAX_COMPARED), end=" ")
+            raise Unreachable(f"no member is named {peer!r}; {hint}`meshnode members` lists them")
         if len(holders) == 1:
             return next(iter(holders))
         namesakes = self.namesakes(peer)

@@ -11,6 +11,7 @@ from pathlib import Path
 
 from channels.text import readable
 from meshnode.core.config.node import Config
+from meshnode.core.text.counts import counted
 from meshnode.core.text.json_text import to_json
 from meshnode.detached.messages import ExchangeDecision
 from meshnode.detached.repointed_models import has_repointed_model
@@ -80,7 +81,7 @@ class JobSelections:
 
     def report(self, score: float, examples: int) -> None:
         """Make a held-out score the job's."""
-        report_result({"held-out score": f"{score:.2f} on {examples} examples"}, score)
+        report_result({"held-out score": f"{score:.2f} on {counted(examples, 'example')}"}, score)
 
 
 def _location_in_job(app: App) -> str | None:

@@ -14,6 +14,7 @@ from contextlib import suppress
 from consensus.machines.runs import RunRecord
 from meshnode.core.fan_out import request_all
 from meshnode.core.logs import get_logger
+from meshnode.core.text.counts import counted
 from meshnode.detached import census
 from meshnode.detached.census import CopyCensus
 from meshnode.detached.status import POLL_S
@@ -46,7 +47,7 @@ class Succession:
         if self._awaits_vote():
             return "this node is taking over the vote of a server that is down"
         if pending := self._pending():
-            return f"{len(pending):,} runs are being copied, so that each survives the loss of another host"
+            return f"copying {counted(len(pending), 'run')}, so that each survives the loss of another host"
         return "this node is checking the copies of runs" if self._copies.holders() else None
 
     async def run(self) -> None:

@@ -405,7 +405,8 @@ class TaskService:
         tools = self._pool.tools() if self._pool is not None and not self._runs_own else frozenset(live)
         if self._app is None or name not in tools:
             known = ", ".join(sorted(tools)) if self._app else "none, it was started without --app"
-            raise UnknownMethod(f"this node has no tool {name!r}; its tools: {known or 'none'}")
+            hint = did_you_mean(name, tools, end=" ")
+            raise UnknownMethod(f"this node has no tool {name!r}; {hint}its tools: {known or 'none'}")
         if self._runs_own:
             live[name].check(args)  # reject invalid arguments without using a worker
         pool = self._pool or await self._started()

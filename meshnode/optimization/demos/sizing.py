@@ -13,6 +13,7 @@ from consensus.machines.ledger import NANO
 from consensus.machines.rounds import MAX_VALIDATORS
 from meshnode.core.run_warnings import warn
 from meshnode.core.serialization import pack
+from meshnode.core.text.counts import counted
 from meshnode.core.text.money import dollars
 from meshnode.errors import AppError, BudgetUsedUp
 from meshnode.evaluation.batched import BatchedEvaluation
@@ -127,7 +128,7 @@ async def fitted(
         affordable = runs_within(await budget(), price_usd)
         fewest = auto_cost(MIN_SAMPLE) if spec.is_auto else fewest_runs(nodes, k, request.test_share, teacher)
         if affordable < (needed := PRICED_EXAMPLES + fewest):
-            wanted = "demos" if spec.is_auto else f"{k} demos"
+            wanted = "demos" if spec.is_auto else counted(k, "demo")
             enough_usd = ADVISED_MARGIN * needed * price_usd
             problem = (
                 f"a budget of {dollars(affordable * price_usd)} is too small to select {wanted}, "

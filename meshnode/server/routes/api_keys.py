@@ -14,6 +14,7 @@ from starlette.routing import Route
 
 from consensus.machines.api_keys import AddKey, ApiKey, Command, RevokeKey
 from meshnode.core.audit import audit
+from meshnode.core.text.suggestions import did_you_mean
 from meshnode.errors import InvalidInput, OutcomeUnknown
 from meshnode.gateway.api_key import new_key
 from meshnode.gateway.authentication import new_personal_key
@@ -98,6 +99,9 @@ async def _commit(node: ServedNode, action: str, user: str, command: Command) ->
         raise
     except InvalidInput as error:
         if error.reason != Reason.NEEDS_UPGRADE:
+            hint = did_you_mean(user, (one.user for one in state.machine.api_keys))
+            if hint and isinstance(command, RevokeKey):
+                raise InvalidInput(f"{error}; {hint}") from None
             raise
         raise InvalidInput(
             "personal keys are available once all nodes are upgraded; see `meshnode members --releases`"

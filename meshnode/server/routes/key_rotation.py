@@ -11,6 +11,7 @@ from starlette.routing import Route
 
 from consensus.machines.runs import UNFINISHED
 from meshnode.cluster.security.key_rotation import participants, rotate_key
+from meshnode.core.text.suggestions import did_you_mean
 from meshnode.detached.chunks import read_part
 from meshnode.detached.shipment import MANIFEST, read_any_copy
 from meshnode.errors import InvalidInput
@@ -48,7 +49,8 @@ async def rotate(request: Request) -> Response:
 def _node_ids(node: ServedNode, names: tuple[str, ...]) -> set[str]:
     members = node.members()
     if unknown := set(names) - {name for one in members for name in (one.name, one.node_id)}:
-        raise InvalidInput(f"no member is called {min(unknown)!r}; see `meshnode members`")
+        hint = did_you_mean(min(unknown), (one.name for one in members), end=" ")
+        raise InvalidInput(f"no member is called {min(unknown)!r}; {hint}see `meshnode members`")
     found = {one.node_id for one in members if one.name in names or one.node_id in names}
     if node.mesh.me.node_id in found:
         raise InvalidInput("a node cannot exclude itself, because it makes the new key; rotate on another machine")

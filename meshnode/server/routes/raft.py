@@ -13,6 +13,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
+from meshnode.core.text.suggestions import did_you_mean
 from meshnode.errors import InvalidInput, NoLeader
 from meshnode.gateway.http.request_body import parse_body
 from meshnode.mesh import Member
@@ -78,7 +79,8 @@ def resolve_target(
     matches = [one for one in known if change.node in (one.name, one.node_id, one.node_id[:12])]
     if not matches and change.node not in raft_ids:
         names = ", ".join(sorted({one.name for one in known if one.role == "node"}))
-        raise InvalidInput(f"no node is called {change.node!r}, so nothing was changed; known nodes: {names}")
+        hint = did_you_mean(change.node, (one.name for one in known if one.role == "node"), end=" ")
+        raise InvalidInput(f"no node is called {change.node!r}, so nothing was changed; {hint}known nodes: {names}")
     wanted = [one for one in matches if (one.state == "alive") == (change.op != "remove")]
     ids = [one.node_id for one in wanted or matches] or [change.node]
     if change.op == "remove" and raft_ids:

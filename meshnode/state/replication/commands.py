@@ -23,15 +23,20 @@ from meshnode.recovery import Reason
 _PLAIN_BYTES = 48  # size of a Set without its string value
 _LARGEST = 1 << 63
 _TOO_NEW = (("mesh", "format"), ("command", "malformed"))  # the subjects and rules of such rejections
+#: These rules are arguments of a variable's declaration. The names of the others mean nothing to a user.
+_DECLARED_RULES = ("type", "ge", "le", "choices")
 
 
 def refusal_error(refusal: Refusal) -> InvalidInput:
     """Return the error for a command that the state machine rejects."""
+    message = refusal.message
+    if refusal.rule not in _DECLARED_RULES:
+        message = message.removesuffix(f" (rule: {refusal.rule})")
     if refusal.rule == "session":
-        return SessionEnded(refusal.message)
+        return SessionEnded(message)
     if (refusal.subject, refusal.rule) in _TOO_NEW:
-        return InvalidInput(refusal.message, reason=Reason.NEEDS_UPGRADE)
-    return InvalidInput(refusal.message, reason=Reason.CONFLICT if refusal.rule == "conflict" else "")
+        return InvalidInput(message, reason=Reason.NEEDS_UPGRADE)
+    return InvalidInput(message, reason=Reason.CONFLICT if refusal.rule == "conflict" else "")
 
 
 class MachineCommandCodec:

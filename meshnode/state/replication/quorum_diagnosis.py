@@ -10,6 +10,7 @@ import msgspec
 
 from meshnode.core.decode_errors import UNDECODABLE
 from meshnode.core.host.atomic_files import write_atomic
+from meshnode.core.text.counts import counted
 from meshnode.mesh import Member
 
 NAMES_FILE = "voters.json"
@@ -58,7 +59,8 @@ class QuorumDiagnosis:
         if alive > len(voters) // 2:
             return None
         names = sorted(members[one].name for one in missing)
-        problem = f"{alive} of {len(voters)} voters {'is' if alive == 1 else 'are'} up; waiting for {', '.join(names)}"
+        verb = "is" if alive == 1 else "are"
+        problem = f"{alive} of {counted(len(voters), 'voter')} {verb} up; waiting for {', '.join(names)}"
         diskless = [one for one in missing if members[one].diskless]
         if len(voters) - len(diskless) <= len(voters) // 2:
             problem += " (they must reconnect: without a data directory, a restart will not help)"

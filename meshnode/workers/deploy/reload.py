@@ -12,6 +12,7 @@ from typing import Any, ClassVar
 import msgspec
 
 from channels.transport import ChannelName
+from meshnode.core.text.suggestions import did_you_mean
 from meshnode.errors import MeshError, Unreachable
 from meshnode.mesh import Member, Mesh, Request
 
@@ -43,7 +44,8 @@ async def reload(mesh: Mesh, node: str | None = None) -> dict[str, Any]:
     for member in mesh.members():
         if member.state == "alive" and node in (member.name, member.node_id):
             return await _reload(mesh, member, node)  # the mesh resolves a name that several members have
-    raise Unreachable(f"no live member is named {node!r}; `meshnode members` lists them")
+    hint = did_you_mean(node, (member.name for member in mesh.members()), end=" ")
+    raise Unreachable(f"no live member is named {node!r}; {hint}`meshnode members` lists them")
 
 
 async def reload_all(mesh: Mesh) -> list[dict[str, Any]]:

@@ -11,6 +11,7 @@ import msgspec
 
 from meshnode.core.fan_out import request_all
 from meshnode.core.host.setup_advice import start_with
+from meshnode.core.text.suggestions import did_you_mean
 from meshnode.errors import InvalidInput, MeshError, UnknownMethod
 from meshnode.mesh import Member, Mesh
 from meshnode.shipping.bundle import File, check
@@ -95,7 +96,8 @@ async def _each(
     living = [one for one in mesh.members() if one.state == "alive"]
     for name in to:
         if not any(name in (one.name, one.node_id) for one in living):
-            raise InvalidInput(f"no host {name!r} is alive in this mesh; `meshnode members` lists them")
+            hint = did_you_mean(name, (one.name for one in mesh.members()), end=" ")
+            raise InvalidInput(f"no host {name!r} is alive in this mesh; {hint}`meshnode members` lists them")
     chosen = [one for one in living if not to or one.name in to or one.node_id in to]
     hosts = await _fetch_statuses(mesh, [one for one in chosen if tags.items() <= one.tags.items()], files=True)
     if not to:

@@ -29,6 +29,7 @@ from meshnode.core.backoff import backoff_delay
 from meshnode.core.logs import get_logger
 from meshnode.core.serialization import pack, unpack
 from meshnode.core.text.json_text import to_json
+from meshnode.core.text.suggestions import did_you_mean
 from meshnode.core.tracing import SpanRecorder, within
 from meshnode.errors import (
     Closed,
@@ -143,7 +144,8 @@ class EcosystemCalls:
         role = group.role(message.role)
         if role is None:
             known = ", ".join(one.name for one in group.roles)
-            raise UnknownMethod(f"ecosystem {group.name!r} has no role {message.role!r}; its roles: {known}")
+            hint = did_you_mean(message.role, (one.name for one in group.roles), end=" ")
+            raise UnknownMethod(f"ecosystem {group.name!r} has no role {message.role!r}; {hint}its roles: {known}")
         key = (number, message.role, message.inputs, message.nth)
         pending = call.begun.get(key)
         if pending is None:

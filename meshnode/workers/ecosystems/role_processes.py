@@ -17,6 +17,7 @@ from msgspec.structs import replace
 
 from meshnode.core.logs import get_logger
 from meshnode.core.text.redaction import hide_in_text
+from meshnode.core.text.suggestions import did_you_mean
 from meshnode.errors import InvalidInput, MeshError, NoWorker, UnknownMethod, Unreachable
 from meshnode.mesh import Member
 from meshnode.programs.roles import Group, Role, leaves
@@ -180,7 +181,10 @@ class RoleProcesses:
         """Restart a role or an ecosystem. Raises InvalidInput for an unknown path."""
         found = [role for role in self._roles if f"{role}.".startswith(f"{path}.")]
         if not found:
-            raise InvalidInput(f"this node has no role or ecosystem {path!r}; its roles: {', '.join(self._roles)}")
+            hint = did_you_mean(path, self._roles, end=" ")
+            raise InvalidInput(
+                f"this node has no role or ecosystem {path!r}; {hint}its roles: {', '.join(self._roles)}"
+            )
         self._step(self._roles[found[0]].supervisor, RestartRequested(path))
         return found
 

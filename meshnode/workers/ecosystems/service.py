@@ -19,6 +19,7 @@ from meshnode.core.fan_out import request_all
 from meshnode.core.logs import get_logger
 from meshnode.core.serialization import pack, unpack
 from meshnode.core.task_context import tool_depth
+from meshnode.core.text.suggestions import did_you_mean
 from meshnode.core.tracebacks import redacted_fault
 from meshnode.core.tracing import HEADER, SpanRecorder, traceparent, within
 from meshnode.errors import InvalidInput, MeshError, RemoteError
@@ -147,7 +148,8 @@ class Ecosystems:
         """
         living = [one for one in self._mesh.members() if one.state == "alive" and one.role == "node"]
         if node is not None and not any(node in (one.name, one.node_id) for one in living):
-            raise InvalidInput(f"no live node is named {node!r}; see `meshnode members`")
+            hint = did_you_mean(node, (one.name for one in self._mesh.members()), end=" ")
+            raise InvalidInput(f"no live node is named {node!r}; {hint}see `meshnode members`")
         found = {}
         reason: MeshError = InvalidInput(f"no live node has a role or ecosystem {path!r}")
         for member in living:

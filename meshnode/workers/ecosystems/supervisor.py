@@ -28,6 +28,7 @@ from dataclasses import dataclass, field
 from typing import Literal, TypeAlias
 
 from meshnode.core.backoff import backoff_delay
+from meshnode.core.text.counts import counted
 from meshnode.programs.roles import Group, Role
 
 MIN_BACKOFF_S = 0.1
@@ -206,7 +207,7 @@ class RoleSupervisor:
         if len(ends) > branch.group.restarts:
             ends.clear()
             if child.needed:
-                often = f"{branch.group.restarts + 1} times within {branch.group.within_s:g} s"
+                often = f"{counted(branch.group.restarts + 1, 'time')} within {branch.group.within_s:g} s"
                 branch.failed = branch.trouble = f"its roles exited {often}, most recently {child.path}: {why}"
             else:
                 self._start_cooldown(child)

@@ -97,4 +97,4 @@ def test_partition_causes_local_selection_until_a_new_round(four: Lab) -> None:
     assert len(json.loads(again.proof.read_text())["validators"]) == 4
     checked = four.meshnode("d", "demos", "verify", str(again.proof))
     assert checked.returncode == 0, checked.stderr
-    assert checked.stdout.startswith("holds: 2 demos")
+    assert checked.stdout.startswith("the proof is valid: 2 demos")

@@ -48,7 +48,7 @@ async def test_members_prints_a_table(meshnode: CommandLine, node: StandIn) -> N
     rows = [line.split() for line in outcome.out.splitlines() if "127.0.0.1" in line]
     assert rows == [
         ["node-a", "alive", "127.0.0.1:7700", "-", "2/8", "-", "node", "gpu=no", "aa"],
-        ["node-b", "dead", "127.0.0.1:7800", "12.5", "ms", "-", "-", "node", "bb"],
+        ["node-b", "dead", "127.0.0.1:7800", "-", "-", "-", "node", "bb"],
     ]
 
 
@@ -77,7 +77,10 @@ async def test_calling_an_ecosystem_needs_no_node_flag(
         monkeypatch.setattr(node.ecosystems, "status", status)
         assert (await meshnode.run("call", "echo", "7")).json == 7
         mistyped = (await meshnode.run("call", "ecko", "7")).error
-        assert "no ecosystem 'ecko' runs in this mesh; available: echo; for a handler of that name, 2 nodes" in mistyped
+        assert (
+            "no ecosystem 'ecko' runs in this mesh; did you mean 'echo'? available: echo; for a handler of that name, 2"
+            in mistyped
+        )
 
 
 async def test_reload_reports_each_node_and_fails_if_any_failed(
@@ -112,7 +115,7 @@ async def test_query_prints_responders_and_fails_without_any(meshnode: CommandLi
     assert responses.json == [{"name": "node-a", "node_id": "aa", "answer": [[1], 2.0]}]
     shown = await meshnode.run("query", "echo")
     assert "node-a" in shown.out
-    assert "1 of 1 nodes answered" in shown.err
+    assert "1 of 1 node answered" in shown.err
     nobody = await meshnode.run("query", "unheard", "--json")
     assert (nobody.code, nobody.json) == (1, [])
 

@@ -74,7 +74,7 @@ def test_low_score_and_total_failure_have_distinct_exit_codes(tmp_path):
     assert (result["score"], result["spread"], len(result["runs"])) == (50.0, 0.0, 2)
     rescore = ("runs", "rescore", result["runs"][0]["run"], "--metric", "exact@absent")
     rescored = COMMANDS.run(*rescore, env=dict(os.environ), cwd=ROOT, timeout_s=150)
-    assert (rescored.returncode, "2 rows failed; for the errors, run" in rescored.stderr) == (1, True)
+    assert (rescored.returncode, "2 rows failed; see" in rescored.stderr) == (1, True)
 
 
 @pytest.mark.parametrize("other", [("--out", "rows.csv"), ("--junit", "report.xml"), ("--resume", "last")])

@@ -208,7 +208,7 @@ async def test_rescoring_keeps_the_scores_that_a_budget_paid_for(node, affordabl
     if affordable:
         with meshnode.runs.load("partial") as partial:
             assert (partial.run.state, len(list(partial.rows()))) == ("stopped", 5)
-            assert str(raised.value).endswith(f"the first 5 rows are stored as run {partial.run_id}")
+            assert str(raised.value).endswith(f"run {partial.run_id} has the 5 rows scored so far")
 
 
 @pytest.mark.parametrize(

@@ -114,7 +114,7 @@ async def test_load_from_a_burst_of_tasks_is_advertised() -> None:
             whole(429, {"error": {"message": "Rate limit reached"}}),
             r"waiting: small on \S+ refuses .*Rate limit",
         ),
-        (silence, "waiting for other work to finish on "),
+        (silence, "waiting for a free worker on "),
     ],
 )
 @pytest.mark.sweep

@@ -67,7 +67,7 @@ async def test_a_run_that_cannot_be_copied_does_not_block_readiness(lab, monkeyp
     await finished(a)
     monkeypatch.setattr(a.detached.ownership, "amend", lambda *_: asyncio.sleep(0, False))
     b = await lab.start("b", data_dir=lab.folder / "b")
-    await until(lambda: "1 runs are being copied" in (why_not_ready(b) or ""))
+    await until(lambda: "copying 1 run," in (why_not_ready(b) or ""))
     await until(lambda: why_not_ready(b) is None)
     assert b.health()["copies"]["status"] == "degraded"
 

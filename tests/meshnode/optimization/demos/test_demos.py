@@ -149,7 +149,7 @@ def _check_by_command(file: Path, chosen: Selection) -> None:
     file.write_bytes(msgspec.json.encode(proof))
     held = CliRunner().invoke(demos, ["verify", str(file)])
     assert held.exit_code == 0
-    assert f"holds: 3 demos, digest {chosen.digest}" in held.output
+    assert f"the proof is valid: 3 demos, digest {chosen.digest}" in held.output
     result = CliRunner().invoke(demos, ["show", "--json", str(file)])
     assert json.loads(result.output)["demos"] == chosen.demos
     file.write_bytes(msgspec.json.encode(msgspec.structs.replace(proof, mesh_id="another")))
