@@ -262,7 +262,7 @@ def print_result(result: dict[str, Any], rows: EvalRowWriter, *, as_json: bool) 
     from meshnode.evaluation.results import STATISTICS
 
     if not as_json:
-        _print(result, rows.worst(), rows.predicted)
+        _print(result, rows)
         return
     summary = {name: value for name, value in result.items() if name not in ("page", *STATISTICS)}
     if rows.count:
@@ -282,7 +282,7 @@ def _print_repeats(results: list[dict[str, Any]], *, as_json: bool) -> None:
         print_pairs({**summary, "spread": f"{summary['spread']:.2f} (standard deviation of {len(scores)})"})
 
 
-def _print(result: dict[str, Any], worst: list[Row], predicted: list[str]) -> None:
+def _print(result: dict[str, Any], written: EvalRowWriter) -> None:
     from meshnode.cli.runs.rows import format_failed, format_spend, print_rows, score_pairs
 
     examples = result["examples"]
@@ -310,22 +310,26 @@ def _print(result: dict[str, Any], worst: list[Row], predicted: list[str]) -> No
         print_line(f"the score is a mixture of {len(versions)} versions of the app: {summary}")
     for node, why in result.get("unable", {}).items():
         print_line(f"{node} could not run it: {why}")
+    worst = written.worst()
     if worst:
         hint = f"; for all rows, run `meshnode runs show {result['run']} --rows`" if "run" in result else ""
         print_line(f"the worst rows{hint}")
-        print_rows(worst, as_json=False, predicted=predicted)
-        _warn_type_mismatch(worst)
+        print_rows(worst, as_json=False, predicted=written.predicted)
+        _warn_type_mismatch(worst, written.correct)
 
 
-def _warn_type_mismatch(worst: list[Row]) -> None:
+def _warn_type_mismatch(worst: list[Row], correct: Row | None) -> None:
+    """Advise converting a column, unless a correct row shows that the metric copes, as with a typed signature."""
     from meshnode.evaluation.metrics.precheck import type_mismatch
 
-    pairs = ((row.example, row.prediction) for row in worst if row.error is None)
-    summary = (
-        type_mismatch(one, other) for one, other in pairs if isinstance(one, Mapping) and isinstance(other, Mapping)
-    )
-    if (first := next(filter(None, summary), None)) is not None:
-        print_status(first)
+    def advice_for(row: Row) -> str | None:
+        if row.error is None and isinstance(row.example, Mapping) and isinstance(row.prediction, Mapping):
+            return type_mismatch(row.example, row.prediction)
+        return None
+
+    advice = next(filter(None, map(advice_for, worst)), None)
+    if advice is not None and (correct is None or advice_for(correct) is None):
+        print_status(advice)
 
 
 def _distributed(given: str) -> bool | Literal["auto"]:

@@ -24,6 +24,7 @@ from meshnode.core.config.node import Config
 from meshnode.core.host.setup_advice import start_with
 from meshnode.core.logs import configure_logs
 from meshnode.core.run_warnings import listen_for_warnings
+from meshnode.core.text.counts import counted
 from meshnode.core.text.json_text import to_json
 from meshnode.detached.placement import can_run_code
 from meshnode.detached.shipment import Shipment, scan_shipment
@@ -123,7 +124,9 @@ class InProcessProgramClient(ProgramClient):
             for label in progress.dropped:
                 if label not in reported:
                     reported.add(label)
-                    print_status(f"dropped {label} after {progress.done[label]} examples; {progress.leader} leads")
+                    print_status(
+                        f"dropped {label} after {counted(progress.done[label], 'example')}; {progress.leader} leads"
+                    )
 
         results = run_on_temporary_node(
             self.config, lambda node: node.race(program, examples, variants, on_progress=show, **options)
@@ -175,7 +178,7 @@ class InProcessProgramClient(ProgramClient):
                 handle = await submitting
             return msgspec.structs.asdict(await handle.progress())
 
-        configure_logs(config.log_level)
+        configure_logs(config.log_level, form="plain")
         if app is not None:
             try:
                 load_app(app)  # the client registers the variables that it declares

@@ -56,6 +56,7 @@ class EvalRowWriter:
         self._lines = CsvLines()
         self.count = 0
         self.predicted: list[str] = []  # the program's output field names
+        self.correct: Row | None = None  # the first row with a full score
         self._worst: list[tuple[float, int, int, Row]] = []
 
     def __enter__(self) -> EvalRowWriter:
@@ -109,6 +110,8 @@ class EvalRowWriter:
         if row["score"] < 1 or row["error"]:
             entry = (-row["score"], int(row["error"] is not None), -row["index"], parse_row(row, example))
             (heapq.heappush if len(self._worst) < WORST else heapq.heappushpop)(self._worst, entry)
+        elif self.correct is None:
+            self.correct = parse_row(row, example)
 
     def worst(self) -> list[Row]:
         """Return the lowest-scoring rows, failures first, excluding correct rows."""

@@ -49,12 +49,8 @@ def limit(node: MeshConnection, as_json: bool, **given: Any) -> None:
             print_status(
                 f"from now on: {summary or 'no limit'}{', as it is configured' if summary and given['end'] else ''}"
             )
-        if given["model"] and not given["end"]:
-            offered = {one["model"] for one in get(node, "/models")}
-            if given["model"] not in offered:
-                available = ", ".join(sorted(offered)) or "none"
-                hint = did_you_mean(given["model"], offered, end=" ")
-                print_status(f"no node offers a model {given['model']!r} at present; {hint}available: {available}")
+        if not given["end"]:
+            _warn_of_unknown_name(given, node)
         return
     found = get(node, "/models/limits")
     if as_json:
@@ -101,6 +97,24 @@ def spend(node: MeshConnection, as_json: bool, by: str, since: str | None) -> No
     down = absent_node_names((one["name"], one["role"], one["state"]) for one in members)
     if down:
         print_status(f"this is a lower bound: it may lack the last records of {', '.join(down[:5])}")
+
+
+def _warn_of_unknown_name(given: dict[str, Any], node: MeshConnection) -> None:
+    """Warn of a limit that may apply to nothing. Jobs and users without a key are unlisted, so only typos show."""
+    if given["model"]:
+        offered = {one["model"] for one in get(node, "/models")}
+        if given["model"] not in offered:
+            available = ", ".join(sorted(offered)) or "none"
+            hint = did_you_mean(given["model"], offered, end=" ")
+            print_status(f"no node offers a model {given['model']!r} at present; {hint}available: {available}")
+        return
+    hint = ""
+    if given["program"]:
+        hint = did_you_mean(given["program"], (one["name"] for one in get(node, "/programs")))
+    elif given["user"]:
+        hint = did_you_mean(given["user"], (one["name"] for one in get(node, "/models/keys")))
+    if hint:
+        print_status(f"warning: the limit is set for {given['program'] or given['user']!r}; {hint}")
 
 
 def _row(by: str, one: dict[str, Any]) -> tuple[object, ...]:

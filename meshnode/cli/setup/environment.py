@@ -12,6 +12,7 @@ from meshnode.cli.setup.settings import node_config
 from meshnode.core.config.vendors import MESH_KEY_PREFIX, VENDORS
 from meshnode.core.host.saved_mesh import SavedMesh
 from meshnode.core.text.redaction import hide_in_text
+from meshnode.core.text.suggestions import did_you_mean
 from meshnode.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -39,8 +40,9 @@ def apply_saved_variables(saved: Mapping[str, str], unset: Collection[str] = (),
     shell, remembered = os.environ, {name: value for name, value in saved.items() if name not in unset}
     for name in unset:
         if name not in saved and name not in shell:
+            hint = did_you_mean(name, saved, end=" ")
             raise ConfigError(
-                f"--unset {name}: no such variable is saved; the saved ones: {', '.join(saved) or 'none'}"
+                f"--unset {name}: no such variable is saved; {hint}the saved ones: {', '.join(saved) or 'none'}"
             )
         shell.pop(name, None)
     for vendor in VENDORS.values():

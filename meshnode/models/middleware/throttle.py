@@ -98,7 +98,8 @@ class Throttle:
         Raises Overloaded if a cooldown begins, if the server hangs, if the queue is full, or on timeout.
         """
         if self._queue.size >= self._waiting_max:
-            full = Overloaded(f"{self._queue.size} calls are already queued for this model", retry_after_s=1.0)
+            queued = "1 call is" if self._queue.size == 1 else f"{self._queue.size} calls are"
+            full = Overloaded(f"{queued} already queued for this model", retry_after_s=1.0)
             if (evicted := self._queue.evict_for(flow)) is None:
                 raise full
             if not evicted.done():

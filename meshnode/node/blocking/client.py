@@ -12,12 +12,12 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Literal, Unpack, overload
 
 import msgspec
-import structlog
 
 from meshnode.core.config.node import Config
 from meshnode.core.host.inherited_settings import MESH_WIDE_SETTINGS
 from meshnode.core.host.join_settings import settings_for_my_mesh
 from meshnode.core.host.local_cluster import cluster_apart_from, runs_apart
+from meshnode.core.logs import get_logger
 from meshnode.core.run_warnings import RunWarnings, active_warnings
 from meshnode.core.runtime.event_loop import new_loop
 from meshnode.core.runtime.green_threads import require_real_threads
@@ -70,7 +70,7 @@ if TYPE_CHECKING:
     from meshnode.pipelines import Pipeline, PipelineResult
     from meshnode.programs.app import App
 
-log = structlog.get_logger("meshnode")
+log = get_logger("meshnode")
 
 LEADER_TIMEOUT_S = 5.0
 

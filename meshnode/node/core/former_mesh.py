@@ -17,8 +17,6 @@ import time
 from collections.abc import Callable, Collection
 from typing import TYPE_CHECKING
 
-import structlog
-
 from consensus.machines.composite import Machine
 from consensus.machines.ledger import NONE
 from meshnode.cluster.membership.messages import JoinRequest
@@ -26,13 +24,14 @@ from meshnode.cluster.membership.service import Membership
 from meshnode.core.addresses import is_loopback
 from meshnode.core.host.local_cluster import cluster_apart_from, runs_apart
 from meshnode.core.host.setup_advice import start_with
+from meshnode.core.logs import get_logger
 from meshnode.errors import JoinError
 from meshnode.node.core.reconnect import INVITE_INTERVAL_S
 
 if TYPE_CHECKING:
     from meshnode.core.config.node import Config
 
-log = structlog.get_logger("meshnode.membership")
+log = get_logger("meshnode.membership")
 
 LISTEN_S = INVITE_INTERVAL_S + 0.5
 JOIN_S = 10.0

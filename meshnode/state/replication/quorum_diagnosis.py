@@ -59,7 +59,7 @@ class QuorumDiagnosis:
         if alive > len(voters) // 2:
             return None
         names = sorted(members[one].name for one in missing)
-        verb = "is" if alive == 1 else "are"
+        verb = "is" if 1 in (alive, len(voters)) else "are"
         problem = f"{alive} of {counted(len(voters), 'voter')} {verb} up; waiting for {', '.join(names)}"
         diskless = [one for one in missing if members[one].diskless]
         if len(voters) - len(diskless) <= len(voters) // 2:

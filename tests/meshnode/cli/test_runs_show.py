@@ -1,9 +1,13 @@
 """The output of `meshnode runs show`."""
 
+import click
 import pytest
 from msgspec.structs import replace
 
+from meshnode.cli.common.warning_output import print_warnings
+from meshnode.cli.evaluate.progress import progress_bar
 from meshnode.cli.runs.commands import _print
+from meshnode.cli.runs.resume_hint import print_continuation
 from meshnode.storage.runs import Run
 
 RUN = Run(
@@ -37,3 +41,32 @@ def test_a_table_that_omits_calls_says_so(capsys, calls):
     run = replace(RUN, summary={"spent": {"usd": 0.5, "calls": calls, **tokens}})
     _print(run, [], [{"model": "big", "usd": 0.25, "calls": 60, "failed": 0, **tokens}], [], "")
     assert ("stored rows only" in capsys.readouterr().err) == (calls > 60)
+
+
+def test_settings_have_readable_labels_and_internals_are_omitted(capsys):
+    internals = {"code": {"deployed": ["own"]}, "search_version": 6}
+    settings = {"budget": 3, "examples": "1 (68ed456ba1467fbf) v6 with kinds", "variables": {"k": [1, 2]}, **internals}
+    _print(replace(RUN, settings=settings, summary={"base_score": 50.0, "best": 2}), [], [], [], "")
+    lines = [" ".join(line.split()) for line in capsys.readouterr().out.splitlines()]
+    assert lines[5:] == ["variables k: 1, 2", "max trials 3", "scored on 1 example", "base score 50.00", "best trial 2"]
+
+
+@pytest.mark.parametrize(
+    ("changes", "advice"),
+    [({}, "--resume r1"), ({"kind": "job"}, "--reuse r1"), ({"settings": {"rescored_from": "r0"}}, "runs rescore r0")],
+)
+def test_only_an_unfinished_run_gets_a_continuation(capsys, changes, advice):
+    print_continuation(replace(RUN, **changes), None)
+    assert capsys.readouterr().err == ""
+    print_continuation(replace(RUN, state="stopped", **changes), None)
+    assert advice in capsys.readouterr().err
+
+
+def test_a_reason_to_wait_and_unconfirmed_spend_are_explained_once(capsys):
+    with click.Context(click.Command("wait")), progress_bar("qa") as show:
+        for reason in ("waiting for a limit", None, "waiting for a limit"):
+            show({"waiting": reason})
+            print_warnings({"spent": {"unconfirmed_usd": 0.5}})
+    waiting, unconfirmed = capsys.readouterr().err.splitlines()
+    assert waiting == "waiting for a limit"
+    assert "0.50 USD is unconfirmed" in unconfirmed

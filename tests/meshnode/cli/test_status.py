@@ -31,3 +31,16 @@ def test_departed_clients_are_omitted_and_load_is_capped(monkeypatch):
     assert not {"script", "notebook"} & set(output.split())
     loads = {line.split()[0]: line.split()[4] for line in output.splitlines() if "127.0.0.1" in line}
     assert loads == {"a": "8/8", "b": "-"}
+
+
+def test_a_node_without_a_leader_promises_no_tolerance():
+    assert status._overview({"leader": None, "failure_tolerance": 1})["failure_tolerance"] == "unknown"
+    assert status._overview({"leader": "aa", "failure_tolerance": 1})["failure_tolerance"] == 1
+
+
+def test_only_a_live_member_has_a_round_trip(monkeypatch):
+    member = {"name": "a", "role": "node", "address": "127.0.0.1:1", "node_id": "a", "tags": {}, "round_trip_s": 0.0125}
+    monkeypatch.setattr(status, "get", lambda _node, _path: [member | {"state": one} for one in ("alive", "dead")])
+    *_, alive, dead = CliRunner().invoke(status.members, []).output.splitlines()
+    assert "12.5 ms" in alive
+    assert "12.5 ms" not in dead

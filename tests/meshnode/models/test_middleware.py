@@ -458,7 +458,7 @@ def test_full_queue_rejects_immediately() -> None:
     async def main() -> None:
         guarded = with_throttle(Server(200, takes_s=9), Throttle(1, waiting=1))
         tasks = [asyncio.ensure_future(guarded(CALL)) for _ in range(3)]
-        with pytest.raises(Overloaded, match="1 calls are already queued"):
+        with pytest.raises(Overloaded, match="1 call is already queued"):
             await tasks[2]
         await asyncio.gather(*tasks[:2])
 

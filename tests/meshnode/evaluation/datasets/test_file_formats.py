@@ -145,7 +145,7 @@ def test_legacy_code_pages_are_read_with_a_warning(tmp_path: Path, page: str, qu
         ("both.csv", "a,b;c\nd,e;f\n", "commas and semicolons split its rows equally well; add a first line .* sep=;"),
         ("quotes.csv", 'question,answer\n"Go", he said,x\n', "line 2: 3 cells, but 2 columns: question, answer"),
         ("open.csv", 'question,answer\n"Go,x\nb,c\n', "escape a quote inside a cell by doubling it"),
-        ("break.csv", "question,answer\na,b\nc\nd,e\nf,g\n", "line 3: 1 cells, but 2 columns"),
+        ("break.csv", "question,answer\na,b\nc\nd,e\nf,g\n", "line 3: 1 cell, but 2 columns"),
         ("prose.txt", "What is this?\nA text.\n", "neither JSON nor a table"),
         ("list.yaml", "- question: a\n  answer: b\n", "YAML; convert it: python -c .* > list.json"),
         ("book.xls", b"\xd0\xcf\x11\xe0" + bytes(99), "old Excel workbook.* save it as book.xlsx"),

@@ -37,7 +37,7 @@ async def test_requests_fail_with_the_missing_voter_and_recover(
         await until(lambda: "problem" in box.health()["consensus"], "the diagnosis")
         for error in await asyncio.gather(*(box.models.ask(call(n)) for n in range(3)), return_exceptions=True):
             assert isinstance(error, NoLeader)
-            assert "0 of 1 voters are up; waiting for server" in str(error)
+            assert "0 of 1 voter is up; waiting for server" in str(error)
         assert not stub.asked
         assert not box.models.limits.waiting()
         await nodes.start("server", data_dir=tmp_path)

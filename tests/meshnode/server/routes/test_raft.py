@@ -18,7 +18,9 @@ DECIDING = ("id-a", "id-old", "gone-for-long")
 
 
 def test_unknown_node_is_rejected() -> None:
-    with pytest.raises(InvalidInput, match=r"no node is called 'b2', so nothing was changed; known nodes: a, b, c"):
+    with pytest.raises(
+        InvalidInput, match=r"no node is called 'b2', so nothing was changed; did you mean 'b'\? known nodes: a, b, c"
+    ):
         resolve_target(RaftChangeBody("remove", "b2"), MEMBERS, DECIDING)
     with pytest.raises(InvalidInput, match="c is neither a voter nor a learner"):
         resolve_target(RaftChangeBody("remove", "c"), MEMBERS, DECIDING)

@@ -53,6 +53,6 @@ def test_voters_without_a_log_are_not_worth_restarting() -> None:
 
 def test_names_outlive_the_member_list_and_the_process(tmp_path: Path) -> None:
     QuorumDiagnosis(lambda: members({"a": "alive"}), tmp_path).remember(["a"])
-    assert QuorumDiagnosis(list, tmp_path).explain(["a"]) == "0 of 1 voters are up; waiting for host-a"
+    assert QuorumDiagnosis(list, tmp_path).explain(["a"]) == "0 of 1 voter is up; waiting for host-a"
     (tmp_path / NAMES_FILE).write_bytes(b"\xff[")
-    assert QuorumDiagnosis(list, tmp_path).explain(["a"]) == "0 of 1 voters are up; waiting for a"
+    assert QuorumDiagnosis(list, tmp_path).explain(["a"]) == "0 of 1 voter is up; waiting for a"
