@@ -44,7 +44,9 @@ SHARED_KEY_OFF = "off"
 CA_VARIABLE = "MESHNODE_TLS_CA_FILE"
 NO_NODE = "no node is running here; run `meshnode up` or `meshnode join TOKEN`, or start one: meshnode start"
 
-CLUSTER_DIED = "no node of the local cluster is running; `meshnode cluster up` starts them again"
+CLUSTER_DIED = (
+    "the local cluster's nodes are not running; `meshnode cluster up` starts them, and `cluster down` removes them"
+)
 
 
 class LocalNode(NamedTuple):
