@@ -23,8 +23,8 @@ from meshnode.recovery import Reason
 _PLAIN_BYTES = 48  # size of a Set without its string value
 _LARGEST = 1 << 63
 _TOO_NEW = (("mesh", "format"), ("command", "malformed"))  # the subjects and rules of such rejections
-#: These rules are arguments of a variable's declaration. The names of the others mean nothing to a user.
-_DECLARED_RULES = ("type", "ge", "le", "choices")
+#: These rules come from a variable's declaration. The names of the others mean nothing to a user.
+_DECLARED_RULES = ("type", "finite", "ge", "le", "choices")
 
 
 def refusal_error(refusal: Refusal) -> InvalidInput:
