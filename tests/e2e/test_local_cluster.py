@@ -131,14 +131,16 @@ def test_killed_nodes_return_with_their_state_ports_and_flags(laptop):
 def test_a_provider_brings_a_mesh_key_and_is_remembered_until_down(laptop):
     before = laptop.json(ONE_NODE)
     laptop("vars register shared int 1")
-    assert "OPENAI_API_KEY is not set" in laptop(f"{ONE_NODE} --provider openai", code=None).stderr
-    assert "only one of them" in laptop(f"{ONE_NODE} --provider openai --stand-in", code=None).stderr
+    assert "OPENAI_API_KEY is not set" in laptop(f"{ONE_NODE} --provider openai", code=2).stderr
+    assert "only one of them" in laptop(f"{ONE_NODE} --provider openai --stand-in", code=2).stderr
+    assert "--workers 1" in laptop(f"{ONE_NODE} --accept-apps --workers 0", code=2).stderr
+    assert "writable" in laptop(f"{ONE_NODE} --data-dir /dev/null/data", code=2).stderr
     assert "still apply to node-1" in laptop(f"{ONE_NODE} --data-dir late").stderr
     assert laptop.json("cluster status") == before
 
     laptop(f"{ONE_NODE} --stand-in")
     stand_in = laptop.record()["stand_in"]
-    assert "OPENAI_API_KEY is not set" in laptop(f"{ONE_NODE} --provider openai", code=None).stderr
+    assert "OPENAI_API_KEY is not set" in laptop(f"{ONE_NODE} --provider openai", code=2).stderr
     vendor = {"OPENAI_API_KEY": "made-up-secret", "OPENAI_BASE_URL": f"http://127.0.0.1:{free_base()}/v1"}
     assert "restarting" in laptop(f"{ONE_NODE} --provider openai", **vendor).stderr
     assert process_start(stand_in["pid"]) is None

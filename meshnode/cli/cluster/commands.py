@@ -13,6 +13,7 @@ from meshnode.cli.common.output import print_json, print_status, print_table
 from meshnode.cli.connection.http_client import get
 from meshnode.core.host.saved_mesh import load_saved_mesh
 from meshnode.core.text.counts import counted
+from meshnode.core.text.suggestions import did_you_mean
 from meshnode.errors import MeshError
 
 if TYPE_CHECKING:
@@ -181,7 +182,9 @@ def logs(name: str | None, follow: bool, tail: int, in_docker: bool, project: st
     if not found:
         raise MeshError("no cluster is up, so there are no logs")
     if name is not None and name not in found:
-        raise MeshError(f"no node {name!r} in the cluster; available: {', '.join(found)}")
+        raise MeshError(
+            f"no node {name!r} in the cluster; {did_you_mean(name, found, end=' ')}available: {', '.join(found)}"
+        )
     wanted = found if name is None else {name: found[name]}
     if in_docker:
         reading = ["docker", "logs", "--tail", str(tail), *(["--follow"] if follow else [])]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Sequence
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
@@ -68,13 +68,16 @@ def up(count: int, flags: Flags) -> tuple[Setup, int]:
 
 
 def _choose_directory(record: ClusterRecord, data_dir: Path | None) -> None:
+    directory = data_dir or record.directory
+    try:
+        directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+    except OSError as error:
+        raise ConfigError(f"{directory}: {error.strerror}; choose a writable directory with --data-dir") from None
     if data_dir is not None and os.path.realpath(data_dir) != record.kept:
         if not any(map(is_alive, record.nodes.values())):  # the flag names another cluster than the one that died
             record.nodes = {}
             record.setup = {}
         record.kept = os.path.realpath(data_dir)
-    with suppress(OSError):  # the node reports an unusable directory
-        record.directory.mkdir(mode=0o700, parents=True)
 
 
 def _check_free(names: Sequence[str]) -> None:
@@ -92,6 +95,9 @@ def _update_setup(record: ClusterRecord, flags: Flags, ports: ExitStack) -> Setu
     stand_in_port = reserve_ports(ports) if flags.stand_in else None
     wanted = before.with_flags(accept_apps=flags.accept_apps, providers=flags.providers, stand_in_port=stand_in_port)
     setup = wanted.completed(record.directory, flags.workers)
+    workers = [node.get("workers") for node in record.nodes.values()] if flags.workers is None else [flags.workers]
+    if setup.accept_apps and 0 in workers:
+        raise ConfigError("nodes without workers cannot accept apps; give --workers 1")
     alive = list(filter(is_alive, record.nodes.values()))
     if not all("data_dir" in node for node in alive):
         if wanted != before:

@@ -25,7 +25,10 @@ async def test_cluster_prints_next_steps_and_shows_logs(meshnode: CommandLine) -
         logs = await meshnode.run("cluster", "logs", "node-1")
         assert (logs.code, "serving" in logs.out) == (0, True)
         wrong = await meshnode.run("cluster", "logs", "node-7")
-        assert (wrong.code, wrong.error) == (1, "no node 'node-7' in the cluster; available: node-1")
+        assert (wrong.code, wrong.error) == (
+            1,
+            "no node 'node-7' in the cluster; did you mean 'node-1'? available: node-1",
+        )
     finally:
         down = await meshnode.run("cluster", "down", "--json")
     assert down.json["stopped"] == ["node-1"]
