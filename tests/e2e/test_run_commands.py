@@ -48,7 +48,7 @@ def host(tmp_path_factory):
 @pytest.fixture(params=["node", "seed"])
 def command(request, host, monkeypatch, capfd, tmp_path):
     """Run commands in this process. With a seed, it has no local node, and they share one temporary client."""
-    monkeypatch.setattr(temporary_node, "configure_logs", lambda _: None)  # it would keep the captured stream
+    monkeypatch.setattr(temporary_node, "configure_logs", lambda _, form: None)  # it would keep the captured stream
     monkeypatch.chdir(host.folder / "project")
     monkeypatch.setenv("MESHNODE_KEY_FILE", host.environment["MESHNODE_KEY_FILE"])
     monkeypatch.setenv("MESHNODE_RUNS", f"sqlite:///{tmp_path}/laptop.db")
