@@ -12,6 +12,7 @@ from types import TracebackType
 
 from channels.errors import Fault
 from channels.text import kind_of
+from meshnode.core.python_source import is_library
 from meshnode.core.text.redaction import MAX_SECRET_BYTES, hide_in_text, redacted_message
 from meshnode.errors import to_fault
 
@@ -19,8 +20,6 @@ from meshnode.errors import to_fault
 TRACEBACK_CHARACTERS = 20_000
 
 _OURS = str(Path(__file__).parent.parent) + os.sep  # the whole package
-_STANDARD_LIBRARY = str(Path(os.__file__).parent) + os.sep
-_INSTALLED = (f"{os.sep}site-packages{os.sep}", f"{os.sep}dist-packages{os.sep}")
 
 
 def error_location(error: BaseException) -> str:
@@ -28,7 +27,7 @@ def error_location(error: BaseException) -> str:
     if isinstance(error, SyntaxError) and error.filename:
         return f"{error.filename}, line {error.lineno}"
     frames = [(frame.filename, frame.lineno) for frame in _frames(error.__traceback__)]
-    user_frames = [location for location in frames if not _is_library(location[0])]
+    user_frames = [location for location in frames if not is_library(location[0])]
     for file, line in reversed(user_frames or frames):
         return f"{file}, line {line}"
     return ""
@@ -86,7 +85,3 @@ def _frames(trace: TracebackType | None) -> list[traceback.FrameSummary]:
 
 def _is_ours(file: str) -> bool:
     return file.startswith((_OURS, "<frozen importlib"))
-
-
-def _is_library(file: str) -> bool:
-    return file.startswith((_STANDARD_LIBRARY, "<frozen ")) or any(part in file for part in _INSTALLED)

@@ -11,11 +11,13 @@ import signal
 import sys
 import threading
 from collections.abc import Iterable, Iterator
+from importlib.machinery import SourceFileLoader
 from pathlib import Path
 from types import ModuleType
 from typing import Any
 
 from meshnode._package_names import clashes_in, describe_clash
+from meshnode.core.python_source import is_library
 from meshnode.core.tracebacks import error_location, one_line
 from meshnode.errors import AppError
 from meshnode.programs.import_guard import loading_files
@@ -24,6 +26,7 @@ from meshnode.programs.import_guard import refuse_while_loading as refuse_while_
 #: The module name of `__main__` when a worker reimports it. As with multiprocessing, the block under `if __name__ ==
 #: "__main__":` does not run again.
 MAIN_AGAIN = "__meshnode_main__"
+_write_bytecode = SourceFileLoader.set_data
 
 
 @contextlib.contextmanager
@@ -45,12 +48,33 @@ def ignore_signal_handlers() -> Iterator[None]:
         module.signal = real
 
 
+def _write_if_library(loader: SourceFileLoader, path: str, data: bytes, **options: Any) -> None:
+    if is_library(os.path.realpath(loader.path)):  # an editable install may be a link
+        _write_bytecode(loader, path, data, **options)
+
+
+@contextlib.contextmanager
+def _bytecode_only_for_libraries() -> Iterator[None]:
+    """Write no bytecode for the user's own code. Libraries need theirs, because uv installs none.
+
+    Bytecode is validated by size and mtime in whole seconds, so a quick edit could load stale code.
+    """
+    loader_class: Any = SourceFileLoader
+    previous = loader_class.set_data
+    loader_class.set_data = _write_if_library
+    try:
+        yield
+    finally:
+        loader_class.set_data = previous
+
+
 def load_module(location: str, name: str, folder: Path | None) -> ModuleType:
     """Import a module by name, or a file by path. `location` is for messages. Raises AppError."""
     directory = Path(folder or "", name).resolve().parent if name.endswith(".py") else Path(folder or "").resolve()
     clashes = clashes_in(str(directory))
     try:
-        module = _import(location, name, folder)
+        with _bytecode_only_for_libraries():
+            module = _import(location, name, folder)
     except AppError:
         _require_unused(location, clashes, name, directory.glob("*.py"))
         raise
@@ -71,8 +95,6 @@ def _require_unused(location: str, clashes: dict[str, str], module: str, sources
 
 
 def _import(location: str, name: str, folder: Path | None) -> ModuleType:
-    # Bytecode is validated by size and mtime in whole seconds, so a quick edit could load stale code. Write none.
-    previous, sys.dont_write_bytecode = sys.dont_write_bytecode, True
     try:
         if name.endswith(".py"):
             return _load_file(location, Path(folder or "", name))
@@ -88,8 +110,6 @@ def _import(location: str, name: str, folder: Path | None) -> ModuleType:
             error, ModuleNotFoundError
         )
         raise AppError(f"app {location!r}: importing it raised {one_line(error)}{_at(error)}{advice}") from error
-    finally:
-        sys.dont_write_bytecode = previous
 
 
 def _load_file(location: str, path: Path) -> ModuleType:

@@ -12,18 +12,15 @@ import ast
 import hashlib
 import os
 import sys
-import sysconfig
 import time
 from collections.abc import Mapping
-from functools import cache, lru_cache
 from pathlib import Path
 from types import ModuleType
 
-from meshnode.core.python_source import parse_source
+from meshnode.core.python_source import is_library, parse_source
 from meshnode.programs.app_import import MAIN_AGAIN
 
 _OWN_PACKAGES = ("meshnode", "channels", "consensus", "__main__")  # the last is the worker's own module
-_INSTALLED = {"site-packages", "dist-packages"}
 _CHARACTERS = 12
 
 
@@ -46,18 +43,7 @@ def loaded_version(since: float, modules: Mapping[str, ModuleType] | None = None
 def is_user_code(name: str, module: ModuleType | None) -> bool:
     """Whether a module is the user's code."""
     file = _source_file(module)
-    return file is not None and name.partition(".")[0] not in _OWN_PACKAGES and not _is_library(os.path.dirname(file))
-
-
-@lru_cache(maxsize=1024)  # a worker checks thousands of modules in far fewer directories
-def _is_library(directory: str) -> bool:
-    path = Path(directory)
-    return bool(_INSTALLED.intersection(path.parts)) or any(map(path.is_relative_to, _standard_library()))
-
-
-@cache
-def _standard_library() -> frozenset[Path]:
-    return frozenset(Path(sysconfig.get_path(name)) for name in ("stdlib", "platstdlib"))
+    return file is not None and name.partition(".")[0] not in _OWN_PACKAGES and not is_library(file)
 
 
 def _imported_by(path: Path) -> set[str]:

@@ -186,6 +186,19 @@ def test_an_app_that_is_edited_and_loaded_within_a_second_is_the_new_one(
     assert not sys.dont_write_bytecode
 
 
+def test_only_installed_libraries_get_bytecode(here: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    packages = here / "site-packages"
+    packages.mkdir()
+    for source in (packages / "installed_library.py", here / "edited_library.py"):
+        source.write_text("")
+    (packages / "linked_library.py").symlink_to(here / "edited_library.py")  # as some editable installs do
+    write(here / "mine.py", "import installed_library, edited_library, linked_library\napp = meshnode.App()\n")
+    monkeypatch.syspath_prepend(packages)
+    monkeypatch.setattr(sys, "dont_write_bytecode", False)
+    load_app("mine:app")
+    assert [file.name.partition(".")[0] for file in here.rglob("*.pyc")] == ["installed_library"]
+
+
 def test_an_app_in_a_package_or_a_namespace_is_found(here: Path) -> None:
     (here / "pkg").mkdir()
     write(here / "pkg" / "apps.py", "class Box: app = meshnode.App()\n")
