@@ -41,6 +41,7 @@ DEFERRED = {
     "meshnode.backup.collect": ("meshnode.backup",),
     "meshnode.cluster.invitations.exchange": ("cryptography.x509",),
     "meshnode.server.tls": ("cryptography.x509",),
+    "meshnode.jobs.api": ("meshnode.jobs.proxy.server",),
     "meshnode.server.mesh_runs": ("meshnode.server.run_queries",),
     # A job's hooks must load nothing that its script does not use.
     "meshnode.jobs.startup._meshnode_clients": ("aiohttp", "ssl", "urllib", "urllib3"),

@@ -243,6 +243,7 @@ class ResponseWriter:
         self._send = send
         self._vendor: Vendor = "anthropic" if form in ANTHROPIC_FORMS or b"anthropic-version" in headers else "openai"
         self.has_begun = False
+        self._has_ended = False
 
     async def relay(self, answer: Answer, call: Call, client: HttpServerProtocol | None) -> None:
         """Relay the upstream response."""
@@ -273,7 +274,10 @@ class ResponseWriter:
         """Relay a response as it is, with all its headers."""
         given = {"content-type": (_JSON if answer.body is not None else _EVENTS)[1].decode(), **answer.headers}
         headers = [(name.encode(), value.encode("latin-1", "replace")) for name, value in given.items()]
-        if answer.body is not None:
+        if answer.body == b"" and "content-length" in given:  # the response to HEAD
+            await self._begin(answer.status, headers)
+            await self._end(b"")
+        elif answer.body is not None:
             await self._send_body(answer.status, answer.body, headers)
         else:
             await self._stream(answer, headers, client)
@@ -291,7 +295,7 @@ class ResponseWriter:
                 raise
         finally:
             await chunks.aclose()
-        await self._send({"type": "http.response.body", "body": b""})
+        await self._end(b"")
 
     def send_json(self, status: int, body: bytes, headers: Iterable[tuple[bytes, bytes]] = ()) -> Awaitable[None]:
         """Send a complete JSON response."""
@@ -299,8 +303,10 @@ class ResponseWriter:
 
     async def fail(self, error: MeshError, verdict: Verdict | None = None) -> None:
         """Send an error response, or a final error event if streaming has started."""
+        if self._has_ended:  # the client has disconnected while the handler was cleaning up
+            return
         if self.has_begun:
-            await self._send({"type": "http.response.body", "body": error_event(error, self.form or "chat")})
+            await self._end(error_event(error, self.form or "chat"))
             return
         status = status_of(error)
         if verdict is None and status >= 429:  # below that, the gateway itself has rejected the request
@@ -316,7 +322,11 @@ class ResponseWriter:
 
     async def _send_body(self, status: int, body: bytes, headers: list[tuple[bytes, bytes]]) -> None:
         await self._begin(status, [(b"content-length", b"%d" % len(body)), *headers])
-        await self._send({"type": "http.response.body", "body": body})
+        await self._end(body)
+
+    def _end(self, body: bytes) -> Awaitable[None]:
+        self._has_ended = True
+        return self._send({"type": "http.response.body", "body": body})
 
     def _begin(self, status: int, headers: list[tuple[bytes, bytes]]) -> Awaitable[None]:
         self.has_begun = True

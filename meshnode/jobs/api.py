@@ -55,7 +55,15 @@ from meshnode.jobs.recovery import maintain_folders
 from meshnode.jobs.replay.notes import choice_pages
 from meshnode.jobs.replay.shared_attempt import decision_parts
 from meshnode.jobs.request import DROPPED_BUDGET, JobOptions, JobRequest, Package, package
-from meshnode.jobs.reuse import FOLDER_SETTING, SERVERS_SETTING, Reuse, exported_servers, newest_here, replay_warning
+from meshnode.jobs.reuse import (
+    FOLDER_SETTING,
+    PROXY_SETTING,
+    SERVERS_SETTING,
+    Reuse,
+    exported_servers,
+    newest_here,
+    replay_warning,
+)
 from meshnode.jobs.sweeps import grid
 from meshnode.jobs.sweeps.handle import SweepHandle
 from meshnode.jobs.sweeps.reports import serve_reports
@@ -348,20 +356,33 @@ class Jobs:
         notify: Callable[[str], None],
         *,
         on_reuse: Callable[[Reuse], None] = lambda _: None,
+        uses_proxy: bool | None = None,
         proxy: VendorProxy | None = None,
         line_with_proxy: str = "meshnode exec --proxy -- COMMAND",
     ) -> tuple[JobReader, MeshError | None]:
-        """Like `run_here`, for a command that runs once, where it is. See `Invocation` for the arguments."""
+        """Like `run_here`, for a command that runs once, where it is. See `Invocation` for the arguments.
+
+        uses_proxy: whether to create a proxy if none is given. By default, it does so if the reused run had one.
+        """
         given, folder = {"command": title_of(command.words), "project": {"files": []}}, readable(os.getcwd())
         request = msgspec.convert({**options, **given}, JobRequest)
         request.check_options()
         if request.reuse is not None:
-            reuse = await self.check_reuse(request.reuse, folder, command.variables)
+            reuse = await self.check_reuse(request.reuse, folder, command.variables, is_in_place=True)
             request = msgspec.structs.replace(request, reuse=reuse.run)
             on_reuse(reuse)
             warn(reuse.warning)
+            if uses_proxy is None and PROXY_SETTING in await self._settings_here(reuse.run):
+                uses_proxy = True
+                notify("using --proxy, as that run did; --no-proxy turns it off")
+        if uses_proxy and proxy is None:
+            from meshnode.jobs.proxy.server import VendorProxy
+
+            proxy = VendorProxy(request.direct, warn)
         invocation = Invocation(command, notify, request.budget_usd is not None, proxy, line_with_proxy)
         settings = {FOLDER_SETTING: folder, SERVERS_SETTING: " ".join(exported_servers(command.variables))}
+        if proxy is not None:
+            settings[PROXY_SETTING] = "true"
         site, writer, job = await self._store_here(request, read_in_thread(iter(())), settings)
         try:
             async with within_budget(self._mesh, job.run_id, request.budget_usd):
@@ -413,17 +434,32 @@ class Jobs:
             request.title, KIND, settings | {key: value for key, value in given.items() if value}, run_id
         ), reused
 
-    async def check_reuse(self, name: str, folder: str, variables: Mapping[str, str]) -> Reuse:
+    async def check_reuse(
+        self, name: str, folder: str, variables: Mapping[str, str], *, is_in_place: bool = False
+    ) -> Reuse:
         """Return what `reuse` would mean for a command in a folder, with these base URLs. Raises InvalidInput."""
         job = await self._find(name, folder)
         command = readable(shlex.join((await job.spec()).command))[:120]
-        return Reuse(job.run_id, command, await self._reuse_warning(job, variables))
+        return Reuse(job.run_id, command, await self._reuse_warning(job, variables, is_in_place=is_in_place))
 
-    async def _reuse_warning(self, job: JobReader, variables: Mapping[str, str]) -> str:
-        settings: dict[str, Any] = {}
-        with suppress(InvalidInput):  # a job that other hosts store has exported nothing
-            settings = (await self._detached.store.call(lambda store: store.load_run(job.run_id))).settings
-        return await replay_warning(job, settings.get(SERVERS_SETTING, "").split(), self._site().models, variables)
+    async def _reuse_warning(self, job: JobReader, variables: Mapping[str, str], *, is_in_place: bool = False) -> str:
+        settings = await self._settings_here(job.run_id)
+        warnings = [
+            await replay_warning(job, settings.get(SERVERS_SETTING, "").split(), self._site().models, variables)
+        ]
+        if PROXY_SETTING in settings and not is_in_place:
+            warnings.append(
+                f"run {job.run_id} used --proxy, but a job has no proxy, so requests that needed it will be paid for "
+                "again, outside any budget; use `meshnode exec --reuse`"
+            )
+        return "; ".join(filter(None, warnings))
+
+    async def _settings_here(self, run_id: str) -> dict[str, Any]:
+        """Return the settings of a run on this machine, such as an `exec`; empty for a job that other hosts store."""
+        try:
+            return (await self._detached.store.call(lambda store: store.load_run(run_id))).settings
+        except InvalidInput:
+            return {}
 
     async def _find(self, name: str, folder: str = "") -> JobReader:
         """Return the job with an id, or the newest with a name or "last": in the mesh, or run on this machine."""

@@ -48,12 +48,15 @@ from meshnode.jobs.parts import JobSpec, JobState, json_part
 from meshnode.jobs.process import Ending, Launch, run_command
 from meshnode.jobs.reader import JobReader
 from meshnode.jobs.replay.attempt_gateway import AttemptGateway, open_attempt_gateway
+from meshnode.jobs.replay.server_checks import job_processes
 from meshnode.jobs.replay.shared_attempt import SharedAttempt
 from meshnode.jobs.result_list import UnstoredFiles
 from meshnode.jobs.result_parts import ResultParts
 from meshnode.jobs.results import AttemptResults
 from meshnode.jobs.score_file import read_score
+from meshnode.jobs.startup._meshnode_redirect import GATEWAY_VARIABLE
 from meshnode.jobs.terms import stored_terms
+from meshnode.jobs.unseen_connections import UnseenConnections
 from meshnode.jobs.unstored import UnstoredFolders
 from meshnode.jobs.verdict import JobVerdict, caveats
 from meshnode.jobs.workspace import TAGS_VARIABLE, WORKDIR_VARIABLE, Workspace, home_variables, install_hooks
@@ -129,6 +132,7 @@ class Execution:
         self._activity = "preparing its files and packages"
         self._is_finishing = False  # the command has ended, or is being ended
         self._has_started = self._has_succeeded = False
+        self._has_warned_of_bypass = False
         self._checkpoint_at = 0.0
         self._has_command_ended = asyncio.Event()
         self._is_over = asyncio.Event()
@@ -165,12 +169,17 @@ class Execution:
             if not is_final(error) and not (self._spec.restart == "never" and self._state.is_running):
                 self._log.add_note(f"stopped: {error}")
                 raise
-            outcome, self._state.reason = "failed", self._log.redaction.text(str(error))
+            outcome = "stopped" if self._is_interrupted() else "failed"
+            self._state.reason = self._log.redaction.text(str(error))
             raise AppError(self._state.reason) from None
         finally:
             self._state.is_running &= outcome not in ("done", "failed") and not is_stopped_by_user()
             self._is_over.set()
             await self._end(outcome, flushing)
+
+    def _is_interrupted(self) -> bool:
+        """Return whether the user has sent the command a signal, so that its exit code is not a failure."""
+        return False
 
     async def _begin(self) -> None:
         self._spec, before = await self._job.spec(), await self._job.state()
@@ -227,6 +236,11 @@ class Execution:
             keys = dict.fromkeys(project.key_names, gateway.environment[KEY_VARIABLE])
             launch = self._launch(environment, keys | secrets, gateway)
             command = partial(run_command, launch, self._log, lambda: not self._writer.is_lost)
+            if self._has_budget():
+                processes = partial(job_processes, gateway.environment[GATEWAY_VARIABLE])
+                unseen = UnseenConnections(processes, gateway.notes, (), spec.direct, {**spec.env, **secrets})
+                stack.push_async_callback(self._warn_of_bypass, unseen)
+                stack.callback(asyncio.create_task(self._watch_connections(unseen)).cancel)
             ending = await self._run_watched(attempt, gateway, command)
             if spec.score and self._has_succeeded:
                 await self._read_score(spec.score, project)
@@ -276,12 +290,26 @@ class Execution:
         except InvalidInput as error:
             self._warn(f"no score: {error}; check --score", is_outcome=True)
 
-    async def _warn_of_unseen_requests(self) -> None:
+    def _has_budget(self) -> bool:
         mesh = self._site.mesh
-        has_budget = mesh.state.machine.ledger.rules(account_of_run(sweep_of(self._run_id) or self._run_id)) is not None
-        has_budget |= (mesh.me.node_id, self._run_id) in budgeted_runs  # a client's copy of the ledger may lag
+        rules = mesh.state.machine.ledger.rules(account_of_run(sweep_of(self._run_id) or self._run_id))
+        # A client's copy of the ledger may lag.
+        return rules is not None or (mesh.me.node_id, self._run_id) in budgeted_runs
+
+    async def _watch_connections(self, unseen: UnseenConnections) -> None:
+        while True:
+            await unseen.sample()
+            await self._warn_of_bypass(unseen)
+
+    async def _warn_of_bypass(self, unseen: UnseenConnections) -> None:
+        bypass = await unseen.find_bypass()
+        if bypass is not None and not self._has_warned_of_bypass:
+            self._has_warned_of_bypass = True
+            self._warn(f"{bypass.warning}; give its client the job's OPENAI_BASE_URL or ANTHROPIC_BASE_URL")
+
+    async def _warn_of_unseen_requests(self) -> None:
         has_children = self.shared is not None and bool(self.shared.submissions)
-        if has_budget and not has_children and await spent_on(mesh, self._run_id) is None:
+        if self._has_budget() and not has_children and await spent_on(self._site.mesh, self._run_id) is None:
             self._warn(_UNSEEN, is_outcome=True)
 
     async def _prepare(self, project: Project, content: AsyncIterator[bytes], stack: AsyncExitStack) -> Environment:
@@ -459,8 +487,8 @@ class Execution:
         try:
             await flushing
             await self._store_evaluations()
-            if outcome == "failed":  # its last evaluation may be only a baseline
-                self._evaluations.drop_score()
+            if outcome == "failed" or (outcome == "stopped" and self._is_interrupted()):
+                self._evaluations.drop_score()  # its last evaluation may be only a baseline
             self._update_progress()
             self._state.warning = "; ".join(self._warnings.to_summary().get(OUTCOME_WARNINGS, ()))
             if self._state.totals.succeeded or outcome != "failed":  # otherwise its error says so

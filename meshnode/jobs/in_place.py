@@ -15,6 +15,8 @@ from itertools import takewhile
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+import psutil
+
 from meshnode.core.text.redaction import hide_in_text
 from meshnode.detached.copy_writer import CopyWriter
 from meshnode.detached.messages import LiveProgress
@@ -41,10 +43,13 @@ SLOW_STOP_S = 2.0  # an interactive shell, for one, ignores SIGTERM
 MAX_TITLE_WORDS = 5
 _PLAIN_WORD = re.compile(r"-m|[\w./][\w./+-]{0,79}")
 _OWN_URL = "(for a URL in its settings, see docs/exec.md#a-url-in-the-settings)"
-_TRY_PROXY = f"a program that is not Python needs an exported base URL {_OWN_URL}, or --proxy"
+_TRY_PROXY = f"a compiled library needs --proxy; a program that is not Python needs that or a base URL {_OWN_URL}"
+_USE_GATEWAY = f"export your server's URL as OPENAI_BASE_URL, and give the client the gateway's URL {_OWN_URL}"
+_SET_BAML_URL = "BAML has its own HTTP client, so set its base_url to the gateway's; see docs/exec.md#baml"
+_LOCAL_URL = re.compile(r"(?:localhost|127\.0\.0\.1|\[::1\]):\d")
 _IGNORES_PROXY = (
     "if a program ignores HTTPS_PROXY, upgrade it (Node 20), run it with sh -c 'http_proxy=$HTTPS_PROXY …' (Ruby), or "
-    f"leave out --proxy and export its base URL, as in OPENAI_BASE_URL=https://api.openai.com/v1 {_OWN_URL}"
+    f"use --no-proxy and export its base URL, as in OPENAI_BASE_URL=https://api.openai.com/v1 {_OWN_URL}"
 )
 
 
@@ -77,8 +82,7 @@ class InPlaceExecution(Execution):
     def __init__(self, invocation: Invocation, site: Site, run_id: str, writer: CopyWriter) -> None:
         super().__init__(site, run_id, writer, LiveProgress())
         self._command, self._notify, self._proxy = invocation.command, invocation.notify, invocation.proxy
-        self._should_warn = invocation.has_budget  # of unseen requests, which it does only once
-        self._remedy = _IGNORES_PROXY if self._proxy else _TRY_PROXY
+        self._is_budgeted = invocation.has_budget
         self._line_with_proxy = invocation.line_with_proxy
 
     async def _work(self) -> None:
@@ -100,10 +104,12 @@ class InPlaceExecution(Execution):
             if self._proxy is not None:
                 variables |= await stack.enter_async_context(self._proxy.serve(ports[0], private, shell.variables))
                 ports.append(self._proxy.port)
-            unseen = UnseenConnections(ports, attempt.direct)
-            stack.callback(asyncio.create_task(self._watch(gateway, unseen)).cancel)
+            processes = partial(psutil.Process().children, recursive=True)
+            unseen = UnseenConnections(processes, gateway.notes, ports, attempt.direct, shell.variables)
+            stack.push_async_callback(self._report_connections, unseen)
+            stack.callback(asyncio.create_task(self._watch_connections(unseen)).cancel)
+            stack.callback(asyncio.create_task(self._report_delays(gateway)).cancel)
             stack.callback(asyncio.create_task(self._explain_slow_stop(gateway)).cancel)
-            stack.callback(lambda: self._warn(unseen.describe(), is_outcome=True))
             # Load the price list while the command starts, or else its first requests would wait for that.
             stack.callback(asyncio.create_task(asyncio.to_thread(find_listed, "gpt-4o")).cancel)
             run = partial(self._command.run, variables, gateway.withdraw_waiting)
@@ -113,25 +119,33 @@ class InPlaceExecution(Execution):
                 if gateway.has_requests:
                     closing.enter_context(self._command.until_interrupted(gateway.give_up))
                     self._notify("recording the responses that are still on their way; Ctrl-C gives them up")
-        await self._warn_of_bypass(unseen)
         is_seen = gateway.has_sent or gateway.report.replayed or gateway.counts.failed
-        is_all_python = gateway.notes.has_reports and not unseen.has_other_programs  # which cannot go unseen
+        is_all_python = gateway.notes.has_reports and not unseen.has_other_clients  # which cannot go unseen
         is_explained = self._command.is_interrupted or ending.code in (126, 127)
         if self._proxy is not None and not (is_seen or is_explained):
             self._proxy.check_trust()
         is_explained |= bool(self._spec.direct)
         if not (is_seen or is_all_python or is_explained or (self._proxy and self._proxy.was_refused)):
-            self._warn_once(f"no model request was seen, so any that the command sent had no budget; {self._remedy}")
+            is_local = unseen.is_all_local or any(map(_LOCAL_URL.search, self._command.words))
+            problem = "no model request was seen, so any that the command sent had no budget"
+            self._warn_with_remedy(problem, may_be_vendor=not is_local)
         await self._conclude(ending, gateway)
 
     async def _warn_of_unseen_requests(self) -> None:
         """Leave that to `_work`, which knows the programs that have run."""
 
+    def _is_interrupted(self) -> bool:
+        return self._command.is_interrupted
+
+    async def _report_connections(self, unseen: UnseenConnections) -> None:
+        await self._warn_of_bypass(unseen)
+        self._warn(unseen.describe(), is_outcome=True)
+
     async def _warn_of_bypass(self, unseen: UnseenConnections) -> None:
-        if not self._should_warn:
-            return
-        if connection := await unseen.to_vendor():
-            self._warn_once(f"{connection}, where its requests have no budget and are not recorded; {self._remedy}")
+        bypass = await unseen.find_bypass()
+        if bypass is not None:
+            self._command.has_bypassed_gateway = True
+            self._warn_with_remedy(bypass.warning, may_be_vendor=bypass.is_to_vendor)
         for host in self._proxy.tunneled if self._proxy else ():
             if MODEL_HOST.search(host) and not is_direct(f"https://{host}/", self._spec.direct):
                 self._warn_once(
@@ -139,12 +153,22 @@ class InPlaceExecution(Execution):
                     "budget; export its URL as OPENAI_BASE_URL if the program reads that"
                 )
 
-    def _warn_once(self, warning: str) -> None:
-        if self._should_warn:
-            self._should_warn = False
+    def _warn_with_remedy(self, problem: str, *, may_be_vendor: bool) -> None:
+        if self._gateway is not None and self._gateway.notes.baml_processes:  # it refuses the proxy's certificate
+            self._warn_once(f"{problem}; {_SET_BAML_URL}")
+        elif not may_be_vendor:  # the proxy opens only the vendors' connections
+            self._warn_once(f"{problem}; {_USE_GATEWAY}")
+        elif self._proxy is not None:
+            self._warn_once(f"{problem}; {_IGNORES_PROXY}")
+        else:
+            self._warn_once(f"{problem}; {_TRY_PROXY}", f"use --proxy as in:\n{self._line_with_proxy}")
+
+    def _warn_once(self, warning: str, hint: str = "") -> None:
+        if self._is_budgeted and not self._has_warned_of_bypass:
+            self._has_warned_of_bypass = True
             self._warn(warning)
-            if self._proxy is None:
-                self._notify(f"use --proxy as in:\n{self._line_with_proxy}")
+            if hint:
+                self._notify(hint)
 
     def _variables(self, gateway: AttemptGateway) -> dict[str, str]:
         own, seed = self._command.variables, str(self._spec.seed)
@@ -164,25 +188,17 @@ class InPlaceExecution(Execution):
         await asyncio.sleep(SLOW_STOP_S)
         self._notify(f"stopping the command, within {GRACE_S:g} s: {error}")
 
-    async def _watch(self, gateway: AttemptGateway, unseen: UnseenConnections) -> None:
-        """Sample connections, with at most 1 % of a core, and report why requests are held."""
-        reason, took_s, quiet_until_s = None, 0.0, 0.0
+    async def _report_delays(self, gateway: AttemptGateway) -> None:
+        reason = None
+        quiet_until_s = 0.0
         while True:
-            await asyncio.sleep(min(5.0, max(WATCH_S, 100 * took_s)))
-            took_s = await asyncio.to_thread(_cpu_time_of, unseen.sample)
-            await self._warn_of_bypass(unseen)
+            await asyncio.sleep(WATCH_S)
             if (waiting := gateway.waiting) and not reason:
                 self._notify(waiting)
             reason = waiting
             if gateway.delay and time.monotonic() >= quiet_until_s:
                 self._notify(gateway.delay)
                 quiet_until_s = time.monotonic() + REPEAT_DELAY_S
-
-
-def _cpu_time_of(work: Callable[[], None]) -> float:
-    began = time.thread_time()
-    work()
-    return time.thread_time() - began
 
 
 def _dotenv_names(words: Sequence[str]) -> frozenset[str]:

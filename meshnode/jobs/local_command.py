@@ -34,12 +34,14 @@ class LocalCommand:
 
     ending: how it ended by itself. signal: the one that killed it, or that ended the wait after it.
     is_interrupted: this process has received a signal that asks it to end.
+    has_bypassed_gateway: it has connected to a model server itself.
     """
 
     def __init__(self, words: Sequence[str]) -> None:
         self.words = list(words)
         self.variables = dict(os.environ)
         self.has_started = self.is_interrupted = False
+        self.has_bypassed_gateway = False
         self.ending: Ending | None = None
         self.signal: int | None = None
         self._open_files = resource.getrlimit(resource.RLIMIT_NOFILE)

@@ -19,9 +19,10 @@ from meshnode.models.routing.advertisements import fingerprint
 from meshnode.models.service import Models
 from meshnode.storage.runs import LAST, NAME, Finished, Run, Runs, all_runs, user_in
 
-#: Settings of a run of `meshnode exec`: where its command ran, and hashes of its exported base URLs.
+#: Settings of a run of `meshnode exec`: where its command ran, hashes of its exported base URLs, and its `--proxy`.
 FOLDER_SETTING = "folder"
 SERVERS_SETTING = "exported_servers"
+PROXY_SETTING = "proxy"
 SAMPLED_ROWS = 32
 
 

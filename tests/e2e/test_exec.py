@@ -265,6 +265,8 @@ def test_a_signal_ends_the_command_and_then_meshnode(user, number):
     if number == signal.SIGKILL:  # meshnode could not wait for it
         wait_until(lambda: has_ended(pid), "the end of the command", within_s=30)
     assert has_ended(pid)
+    if number != signal.SIGKILL:
+        assert "stopped" in user.run("meshnode runs list").stdout
 
 
 @pytest.mark.slow

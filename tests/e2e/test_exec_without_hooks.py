@@ -25,6 +25,12 @@ class VendorBehindProxy(Vendor):
         with self.server.tls.wrap_socket(self.connection, server_side=True) as inner:
             VendorBehindProxy(inner, self.client_address, self.server)
 
+    def do_HEAD(self):  # noqa: N802 - likewise
+        self.wfile.write(b"HTTP/1.1 200 OK\r\ncontent-length: 7\r\n\r\n")
+
+    def do_PUT(self):  # noqa: N802 - likewise
+        self.respond(303, self.rfile.read(int(self.headers["content-length"])).decode())
+
 
 @pytest.fixture
 def user(tmp_path):
@@ -110,3 +116,59 @@ ask("one"), ask("two", os.environ["OPENAI_BASE_URL"] + "/v1")
 """)
     user.run("meshnode exec -- python -I script.py", user.exported | {"ANTHROPIC_API_KEY": "sk-ant-made-up"})
     assert user.vendor.urls == ["api.anthropic.com/v1/messages"] * 2 + ["api.openai.com/v1/chat/completions"] * 2
+
+
+@pytest.mark.slow
+def test_other_routes_and_methods_pass_through_quietly(user):
+    user.script("""
+import requests
+for url in ["https://api.anthropic.com/v1/models", os.environ["OPENAI_BASE_URL"] + "/models"] * 5:
+    assert requests.get(url).json()["data"] == []
+    assert requests.head(url).headers["content-length"] == "7"
+    assert requests.put(url, "text").json() == "text"
+""")
+    done = user.run("meshnode exec --proxy -- python -I script.py", user.exported | {"OPENAI_BASE_URL": user.base})
+    assert (done.returncode, len(done.stderr.splitlines())) == (0, 1), done.stderr
+
+
+@pytest.mark.slow
+def test_a_scripts_own_ca_file_applies_under_the_proxy(user):
+    user.script(f"""
+import httpx, requests, subprocess
+session = requests.Session()
+session.verify = {user.exported["SSL_CERT_FILE"]!r}
+session.get("https://api.mistral.ai/v1/models").raise_for_status()
+session.get("https://api.openai.com/v1/models").raise_for_status()
+child = "import requests; requests.get('https://api.openai.com/v1/models')"
+subprocess.run([sys.executable, "-I", "-c", child], check=True)
+os.environ.setdefault("SSL_CERT_FILE", session.verify)
+httpx.get("https://api.mistral.ai/v1/models").raise_for_status()
+urllib.request.urlopen("https://api.openai.com/v1/models")
+""")
+    user.exported["DENO_CERT"] = user.exported.pop("SSL_CERT_FILE")  # which only the gateway reads here
+    done = user.run("meshnode exec --proxy -- python script.py")
+    assert done.returncode == 0, done.stderr
+
+
+@pytest.mark.slow
+def test_reuse_inherits_the_proxy_and_a_job_warns_that_it_has_none(user):
+    user.script("ask('one', 'https://api.openai.com/v1')")
+    user.run("meshnode exec --proxy -- python -I script.py")
+    errors = user.run("meshnode exec --reuse last --name second -- python -I script.py").stderr
+    assert ("using --proxy" in errors, "1 of 1 replayed" in errors, "warning" in errors) == (True, True, False)
+    assert "a job has no proxy" in user.run("meshnode submit --here --reuse second script.py").stderr
+    stopped = user.run("meshnode exec --reuse second --no-proxy -- sh -c 'echo $https_proxy; kill $PPID; sleep 60'")
+    assert stopped.stdout.strip() == user.exported["https_proxy"]
+    assert " --no-proxy -- " in stopped.stderr
+
+
+@pytest.mark.slow
+def test_a_header_that_repeats_the_gateways_url_is_ignored(user):
+    user.script("""
+opener = urllib.request.build_opener()
+opener.addheaders = [("baml-original-url", os.environ["OPENAI_BASE_URL"])]
+urllib.request.install_opener(opener)
+ask("one")
+""")
+    user.run("meshnode exec -- python -I script.py")
+    assert "1 of 1 replayed" in user.run("meshnode exec --reuse last -- python -I script.py").stderr

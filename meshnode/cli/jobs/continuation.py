@@ -31,6 +31,8 @@ def command_line(**changes: str | bool) -> str:
     for option in context.command.params:
         if not isinstance(option, click.Option):
             words += values[option.name]
+        elif option.secondary_opts and values.get(option.name) is False:
+            flags.append(option.secondary_opts[0])
         elif option.name in values:
             for value in values[option.name] if option.multiple else [values[option.name]]:
                 flags += option.opts[:1] if option.is_flag else [option.opts[0], value]

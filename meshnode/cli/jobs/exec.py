@@ -20,7 +20,7 @@ from meshnode.cli.connection.flags import mesh_options, no_mesh_option
 from meshnode.cli.connection.mesh_connection import MeshConnection
 from meshnode.cli.jobs.continuation import RepeatableCommand, command_line, continuation
 from meshnode.cli.jobs.reuse import print_reuse
-from meshnode.core.run_warnings import listen_for_warnings, warn
+from meshnode.core.run_warnings import listen_for_warnings
 from meshnode.core.text.counts import counted
 from meshnode.core.text.money import dollars, dollars_spent, explain_unconfirmed, plus_unconfirmed
 from meshnode.errors import AppError, JoinError, MeshError, NoLeader, Unreachable
@@ -47,10 +47,14 @@ _REPEATED_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGPIP
 )
 @click.option("--exact-replay", is_flag=True, help="Replay only if a request's times and random ids match too.")
 @click.option("--economy", is_flag=True, help="Pay less and wait longer: use flex tiers and prompt caches.")
-@click.option("--proxy", is_flag=True, help="Also see programs that are not Python, through a local HTTPS proxy.")
+@click.option(
+    "--proxy/--no-proxy",
+    default=None,
+    help="Also see programs that are not Python, through a local HTTPS proxy; --reuse inherits this.",
+)
 @no_mesh_option()
 @mesh_options
-def exec_command(words: tuple[str, ...], proxy: bool, node: MeshConnection, **options: Any) -> None:
+def exec_command(words: tuple[str, ...], proxy: bool | None, node: MeshConnection, **options: Any) -> None:
     """Run any command here, with a budget and replay.
 
     It keeps its folder, variables, keys, terminal and exit code. Its model responses are recorded, and --reuse gets
@@ -62,19 +66,15 @@ def exec_command(words: tuple[str, ...], proxy: bool, node: MeshConnection, **op
         from meshnode.evaluation.spending import spent_on
         from meshnode.jobs.local_command import LocalCommand
 
-        if proxy:
-            from meshnode.jobs.proxy.server import VendorProxy
-
     config = node.optional_mesh_config(use_local_nodes=True)
     prepare_for_stand_in(config.seeds, partial(print_warning, lead=_LEAD))
     command, budget_usd = LocalCommand(words), options["budget_usd"]
-    vendor_proxy = VendorProxy(options["direct"], warn) if proxy else None
     on_reuse, line_with_proxy = partial(print_reuse, lead=_LEAD), command_line(proxy=True)
 
     async def execute(temporary: Node) -> tuple[JobResult, Spent | None, MeshError | None]:
         with listen_for_warnings(partial(print_warning, lead=_LEAD)):
             job, error = await temporary.jobs.run_in_place(
-                command, options, _say, on_reuse=on_reuse, proxy=vendor_proxy, line_with_proxy=line_with_proxy
+                command, options, _say, on_reuse=on_reuse, uses_proxy=proxy, line_with_proxy=line_with_proxy
             )
         if error is not None and not command.has_started:
             raise error
@@ -86,7 +86,7 @@ def exec_command(words: tuple[str, ...], proxy: bool, node: MeshConnection, **op
         if command.has_started or not config.seeds:
             raise
         raise MeshError(f"{problem}; to run the command without the mesh and its limits, add --no-mesh") from None
-    _report(result, spent, budget_usd)
+    _report(result, spent, budget_usd, has_bypassed_gateway=command.has_bypassed_gateway)
     if command.ending is None:
         if spent and spent.unconfirmed_usd:
             _say(explain_unconfirmed(spent.unconfirmed_usd))
@@ -121,7 +121,7 @@ def _say(message: str) -> None:
         print_status(line)
 
 
-def _report(result: JobResult, spent: Spent | None, budget_usd: float | None) -> None:
+def _report(result: JobResult, spent: Spent | None, budget_usd: float | None, *, has_bypassed_gateway: bool) -> None:
     replay = result.replay
     for warning in (*result.warnings, replay.difference.partition("\n")[0]):
         print_warning(warning, _LEAD)
@@ -132,4 +132,5 @@ def _report(result: JobResult, spent: Spent | None, budget_usd: float | None) ->
     cost = dollars_spent(spent.usd, spent.lacks) + plus_unconfirmed(spent.unconfirmed_usd) if spent else dollars(0.0)
     limit = "with no budget" if budget_usd is None else f"of {dollars(budget_usd)}"
     new = counted(replay.requested, "new response")
-    _say(f"run {result.run}: {new}{replayed}{masked}; spent {cost} {limit}")
+    uncounted = ", not counting requests that bypassed the gateway" if has_bypassed_gateway else ""
+    _say(f"run {result.run}: {new}{replayed}{masked}; spent {cost} {limit}{uncounted}")

@@ -12,6 +12,8 @@ from typing import Any, Protocol
 
 #: The time allowed for a TLS handshake, and for request headers after that or after the last response.
 HEADER_TIMEOUT_S = 10.0
+#: The same for a job's own listeners. A program may block, and then reuse a connection without seeing that it closed.
+JOB_IDLE_TIMEOUT_S = 3600.0
 _SWEEPS = 10  # per timeout. Counting sweeps rather than time keeps a stall of this process from closing connections.
 _BACKLOG = 4096
 _ACCEPT_RETRY_S = 0.1
@@ -32,10 +34,12 @@ class IdleConnection(Protocol):
 class Connections:
     """A server's connections. At `limit`, a new one replaces the one that has been idle longest.
 
+    idle_timeout_s: replaces `HEADER_TIMEOUT_S`.
     large_headers: the connections that are buffering unusually large request headers.
     """
 
-    def __init__(self, limit: int) -> None:
+    def __init__(self, limit: int, idle_timeout_s: float | None = None) -> None:
+        self._idle_timeout_s = idle_timeout_s
         self._limit = limit
         # uvloop accepts one connection per iteration, which starves new clients of a busy loop. A batch is small enough
         # to be read before later ones could replace it.
@@ -77,7 +81,7 @@ class Connections:
         self._idle[connection] = self._sweeps + _SWEEPS
         self._idle.move_to_end(connection)
         if self._sweeper is None:
-            self._sweeper = self._loop.call_later(HEADER_TIMEOUT_S / _SWEEPS, self._sweep)
+            self._sweeper = self._schedule_sweep()
 
     def mark_busy(self, connection: IdleConnection) -> None:
         """Exempt a connection from timeouts and replacement."""
@@ -116,10 +120,13 @@ class Connections:
             oldest.abort()
         return oldest is not None
 
+    def _schedule_sweep(self) -> asyncio.TimerHandle:
+        return self._loop.call_later((self._idle_timeout_s or HEADER_TIMEOUT_S) / _SWEEPS, self._sweep)
+
     def _sweep(self) -> None:
         self._sweeps += 1
         # Stopping when nothing is idle lets an idle node sleep.
-        self._sweeper = self._loop.call_later(HEADER_TIMEOUT_S / _SWEEPS, self._sweep) if self._idle else None
+        self._sweeper = self._schedule_sweep() if self._idle else None
         while self._idle and self._idle[oldest := next(iter(self._idle))] < self._sweeps:
             self.mark_idle(oldest)
             oldest.expire()

@@ -23,8 +23,15 @@ CLOSE_TIMEOUT_S = 1
 class HttpServer(AsgiServer):
     """Serves an app with the node's HTTP protocol and connection limit."""
 
-    def __init__(self, app: ASGIApp, listener: socket.socket, tls: ssl.SSLContext | None = None) -> None:
-        connections = Connections(capacity().connections)
+    def __init__(
+        self,
+        app: ASGIApp,
+        listener: socket.socket,
+        tls: ssl.SSLContext | None = None,
+        *,
+        idle_timeout_s: float | None = None,
+    ) -> None:
+        connections = Connections(capacity().connections, idle_timeout_s)
         super().__init__(
             app,
             listener,

@@ -15,11 +15,11 @@ from urllib.parse import urlsplit
 
 from meshnode.core.text.redaction import register_secret
 from meshnode.errors import StorageError, Unreachable
-from meshnode.gateway.http.connections import HEADER_TIMEOUT_S
+from meshnode.gateway.http.connections import JOB_IDLE_TIMEOUT_S
 from meshnode.gateway.http.server import listen
 from meshnode.jobs.proxy.certificates import create_authority
 from meshnode.jobs.proxy.tunnels import CHUNK_BYTES, Stream, basic_credentials, open_tunnel, relay
-from meshnode.jobs.proxy.variables import certificate_variables, proxy_variables
+from meshnode.jobs.proxy.variables import certificate_variables, hook_variables, proxy_variables
 from meshnode.jobs.replay.redirects import VENDOR_HOSTS
 from meshnode.jobs.startup._meshnode_redirect import is_direct
 
@@ -73,6 +73,7 @@ class VendorProxy:
         """Yield the command's variables. folder: a private one. own: the user's variables. Raises StorageError."""
         try:
             variables = certificate_variables(self._authority, folder, own)
+            variables |= hook_variables(variables, own)
         except OSError as error:
             raise StorageError(f"cannot write the proxy's certificate: {error.strerror}; check TMPDIR") from None
         listener, password = listen("127.0.0.1", 0), secrets.token_hex(16)
@@ -95,7 +96,7 @@ class VendorProxy:
     async def _serve(self, client: Stream) -> None:
         with closing(client.writer), suppress(OSError, EOFError):
             try:
-                head = await asyncio.wait_for(client.reader.readuntil(b"\r\n\r\n"), HEADER_TIMEOUT_S)
+                head = await asyncio.wait_for(client.reader.readuntil(b"\r\n\r\n"), JOB_IDLE_TIMEOUT_S)
                 request = ProxyRequest.parse(head)
             except (ValueError, asyncio.LimitOverrunError):
                 _refuse(client, HTTPStatus.BAD_REQUEST, "this is a proxy; send CONNECT HOST:PORT")
@@ -112,7 +113,7 @@ class VendorProxy:
     async def _decrypt(self, client: Stream, host: str) -> None:
         client.writer.write(_ESTABLISHED)
         try:
-            await client.writer.start_tls(self._tls)
+            await client.writer.start_tls(self._tls, ssl_handshake_timeout=JOB_IDLE_TIMEOUT_S)
         except OSError as error:
             # Node sends no alert, and only disconnects. But so does a client that no longer needs the connection.
             if not self.was_refused and (isinstance(error, ssl.SSLError) or not self._is_trusted):
@@ -132,7 +133,7 @@ class VendorProxy:
         self.was_refused = True
         self._warn(
             f"a client refused the proxy's certificate for {host}; make it trust the file in the command's "
-            f"$SSL_CERT_FILE, or leave out --proxy and export its base URL, or exempt it with --direct {host}"
+            f"$SSL_CERT_FILE, or use --no-proxy and export its base URL, or exempt it with --direct {host}"
         )
 
     async def _pass_to_gateway(self, client: Stream, origin: str, start: bytes) -> None:

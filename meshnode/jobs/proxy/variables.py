@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import ssl
 from collections.abc import Collection, Mapping
 from contextlib import suppress
 from pathlib import Path
+
+from meshnode.jobs.startup._meshnode_shell import AUTHORITY_VARIABLE, BUNDLES_VARIABLE
 
 _LOOPBACK = ("localhost", "127.0.0.1")
 #: For a Python whose OpenSSL was built for another system.
@@ -36,12 +39,19 @@ def certificate_variables(authority: bytes, folder: Path, own: Mapping[str, str]
         "SSL_CERT_FILE": usual,
         "CURL_CA_BUNDLE": of_curl,
         "REQUESTS_CA_BUNDLE": _certificates_in(own.get("REQUESTS_CA_BUNDLE", "")) or of_curl,
+        AUTHORITY_VARIABLE: b"",
         # These two add to the built-in certificates.
         **{name: _certificates_in(own.get(name, "")) for name in ("NODE_EXTRA_CA_CERTS", "DENO_CERT")},
     }
     for name, certificates in trusted.items():
         (folder / f"{name}.pem").write_bytes(certificates + authority)
     return {name: str(folder / f"{name}.pem") for name in trusted}
+
+
+def hook_variables(bundles: Mapping[str, str], own: Mapping[str, str]) -> dict[str, str]:
+    """Return the variable from which Python's hooks restore the user's own bundles; see `_meshnode_trust`."""
+    names = ("SSL_CERT_FILE", "CURL_CA_BUNDLE", "REQUESTS_CA_BUNDLE")
+    return {BUNDLES_VARIABLE: json.dumps({name: [bundles[name], own.get(name)] for name in names})}
 
 
 def _covers(exception: str, host: str) -> bool:

@@ -13,6 +13,7 @@ matcher           finds the recorded response that a request may get
 replaced_servers  warns of a replayed response whose server is gone
 request_keys      the hashes of a request
 own_values        the folders, random codes and times that an attempt made up
+uploads           the content behind the ids of an attempt's uploaded files
 notes             the reports of the job's Python, and its recorded choices
 recorded_response whether a response is usable, and its form for this attempt
 difference        the diff of a request against a recorded one

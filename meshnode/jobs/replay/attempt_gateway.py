@@ -32,6 +32,7 @@ from meshnode.jobs.replay.rows import RowCodec
 from meshnode.jobs.replay.same_servers import SameServers, own_base
 from meshnode.jobs.replay.sender import Sender
 from meshnode.jobs.replay.server_checks import budget_refusal
+from meshnode.jobs.replay.uploads import Uploads
 from meshnode.jobs.replay.vendor_routes import JobVariables
 from meshnode.mesh import Mesh
 from meshnode.models.endpoints.billable import is_held
@@ -100,7 +101,10 @@ class AttemptGateway:
         variables = JobVariables(attempt.secrets, attempt.env, attempt.dotenv_names, attempt.direct, attempt.shell)
         economy = Economy(attempt.flex_for_s, attempt.receipt, self._upstreams_of, self._interruption.is_stopping)
         self._sender = Sender(models, variables, self._interruption, self._may_spend, economy)
-        listener = Listener(self._respond, models, variables, self._sender.offered, self._refuse, self._count_failure)
+        self._uploads = Uploads(journal.notes.mask)
+        listener = Listener(
+            self._respond, models, variables, self._sender.offered, self._refuse, self._count_failure, self._uploads
+        )
         self.checks, self._has_background = listener.checks, False
         self.server, self.environment = listener.server, {**listener.environment, **journal.notes.environment}
         self.environment |= economy.environment
@@ -200,7 +204,7 @@ class AttemptGateway:
             if self._codec.hide(secret) == secret:
                 self._codec.add_secret("API_KEY", secret)
         keyed, server = (call.in_mesh, "") if isinstance(call, NamedCall) and call.in_mesh else (call, client.server)
-        key = RequestKey(keyed, client.headers.get(CALLER_HEADER, b""), server, self._journal.notes.mask)
+        key = RequestKey(keyed, client.headers.get(CALLER_HEADER, b""), server, self._uploads.mask)
         try:
             recorded = await self._matcher.find(key)
         except MeshError as error:

@@ -9,7 +9,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from typing import Any
 
-from meshnode.jobs.replay.own_values import OwnValue, common_length
+from meshnode.jobs.replay.own_values import FILE_KIND, OwnValue, common_length
 from meshnode.jobs.replay.request_keys import essential_body
 
 MAX_COMPARED = 1000  # lines, from the first that differs
@@ -21,7 +21,7 @@ def lines_of(request: str, values: Sequence[OwnValue]) -> list[str]:
     """Return a line for each field of a JSON request and each line of its strings, with own values by their kind."""
     request = essential_body(request.encode(errors="replace")).decode()
     for kind, text in sorted(set(values), key=lambda value: -len(value.text)):
-        request = request.replace(text, f"<{kind.split()[0]}>")
+        request = request.replace(text, f"<{kind if kind.startswith(FILE_KIND) else kind.split()[0]}>")
     with suppress(ValueError, RecursionError):
         return list(_flatten(json.loads(request), ""))
     return request.splitlines()

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
+from contextlib import nullcontext
 from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import partial
@@ -19,6 +21,8 @@ from meshnode.gateway.api_key import new_key
 from meshnode.gateway.app import MAX_BODY, ModelGateway, Offer, ResponseWriter
 from meshnode.gateway.authentication import CredentialError, GatewayKeys, KeyHolder
 from meshnode.gateway.error_formats import error_body
+from meshnode.gateway.http.capacity import LARGE_BODY_BYTES
+from meshnode.gateway.http.connections import JOB_IDLE_TIMEOUT_S
 from meshnode.gateway.http.protocol import client_of
 from meshnode.gateway.http.request_body import receive_body
 from meshnode.gateway.http.server import HttpServer, listen
@@ -27,11 +31,13 @@ from meshnode.jobs.replay.flights import Flight
 from meshnode.jobs.replay.named_servers import NamedCall, passed_through
 from meshnode.jobs.replay.redirects import Redirects, Target, credentials_in
 from meshnode.jobs.replay.server_checks import ServerChecks, is_vacant
+from meshnode.jobs.replay.uploads import Uploads
 from meshnode.jobs.replay.vendor_routes import JobVariables, Route, VendorRoutes
-from meshnode.jobs.startup._meshnode_apis import recognize
+from meshnode.jobs.startup._meshnode_apis import is_upload_path, recognize
 from meshnode.jobs.startup._meshnode_redirect import (
     CHECK_HEADER,
     GATEWAY_VARIABLE,
+    MAX_UPLOAD_VARIABLE,
     RUN_HEADER,
     SIZE_QUESTION,
     TARGET_HEADER,
@@ -45,6 +51,8 @@ from meshnode.models.job_relay import BUDGETED_HEADER
 from meshnode.models.json_bodies import encode, fields_of
 from meshnode.models.request_types import Answer, Call, Form, Origin, with_changes
 from meshnode.models.service import Models
+
+MAX_LARGE_UPLOADS = 3  # in flight. Further ones wait, because they would overflow the buffer for request bodies.
 
 
 @dataclass
@@ -83,6 +91,8 @@ class _JobApp(ModelGateway):
         self._model_catalog = models.catalog
         self._on_unroutable = listener.on_unroutable
         self._checks = listener.checks
+        self._uploads = listener.uploads
+        self._large_uploads = asyncio.Semaphore(MAX_LARGE_UPLOADS)
         self._direct, self._proxy = (
             listener.variables.direct,
             listener.variables.shell and listener.variables.shell.proxy,
@@ -133,7 +143,12 @@ class _JobApp(ModelGateway):
             # The request would return to this gateway, and be counted twice.
             client = replace(target.client, proxy=ClientSettings.of_environment(target.url).proxy)
             target = replace(target, client=client)
-        await self._receive(partial(self._redirected, target), scope, receive, writer)
+        if is_upload_path(urlsplit(target.url).path):
+            is_large = int(headers.get(b"content-length", MAX_BODY)) > LARGE_BODY_BYTES
+            async with self._large_uploads if is_large else nullcontext():
+                await self._receive(partial(self._pass_through, target), scope, receive, writer)
+        else:
+            await self._receive(partial(self._redirected, target), scope, receive, writer)
 
     async def _receive(self, handle: _Handler, scope: Scope, receive: Receive, writer: ResponseWriter) -> None:
         admission = self._limiter.admit()
@@ -161,11 +176,17 @@ class _JobApp(ModelGateway):
             elif may_cost and recognize(url, urlsplit(url).path, body) is not None:
                 await self._redirected(target, body, scope, writer)
             elif not may_cost or await self._checks.may_send(url, ""):
-                headers = self._redirects.forwarded_headers(target, _client.get().text_headers)
-                async with passed_through(scope["method"], url, target.client, headers, body) as response:
-                    await writer.pass_on(response, client_of(scope))
+                await self._pass_through(target, body, scope, writer)
 
         await self._receive(handle, scope, receive, writer)
+
+    async def _pass_through(self, target: Target, body: bytes, scope: Scope, writer: ResponseWriter) -> None:
+        headers = self._redirects.forwarded_headers(target, _client.get().text_headers)
+        is_upload = scope["method"] == "POST" and is_upload_path(urlsplit(target.url).path)
+        async with passed_through(scope["method"], target.url, target.client, headers, body) as response:
+            if is_upload and response.status < 300:
+                self._uploads.add(target.url, headers, body, response.body or b"")
+            await writer.pass_on(response, client_of(scope))
 
     async def _redirected(self, target: Target, body: bytes, scope: Scope, writer: ResponseWriter) -> None:
         client, connection = _client.get(), client_of(scope)
@@ -224,16 +245,18 @@ class Listener:
         offered: Collection[str],
         refuse: Callable[[str], Awaitable[bool]],
         on_unroutable: Callable[[MeshError], None],
+        uploads: Uploads,
     ) -> None:
+        self.uploads = uploads
         self.on_unroutable, self.is_in_place = on_unroutable, variables.shell is not None
         self.variables = variables
         self._respond = respond
         self._models = models
         key, listener = new_key(), listen("127.0.0.1", 0)
         listener.listen()
-        self.server = HttpServer(self, listener)
+        self.server = HttpServer(self, listener, idle_timeout_s=JOB_IDLE_TIMEOUT_S)
         self._routes = VendorRoutes(GatewayAddress.at(self.server.address, key), variables, offered)
-        self.environment = self._routes.environment
+        self.environment = self._routes.environment | {MAX_UPLOAD_VARIABLE: str(MAX_BODY)}
         self.checks = ServerChecks(models, variables, self.environment[GATEWAY_VARIABLE], refuse)
         self._app = _JobApp(self, models, self.server.address, key)
 

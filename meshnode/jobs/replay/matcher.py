@@ -13,7 +13,7 @@ from meshnode.evaluation.stored_row import to_stored_row
 from meshnode.jobs.attempt import Attempt, ReplayReport
 from meshnode.jobs.replay import difference
 from meshnode.jobs.replay.journal import Journal
-from meshnode.jobs.replay.own_values import OwnValue
+from meshnode.jobs.replay.own_values import FILE_KIND, OwnValue
 from meshnode.jobs.replay.replaced_servers import ReplacedServers
 from meshnode.jobs.replay.request_keys import RequestKey
 from meshnode.jobs.replay.rows import RowCodec
@@ -101,6 +101,8 @@ class Matcher:
                 change := await self._change(key.call.model, recording.upstreams)
             ):
                 rejection = f"row {index}, but {change}"
+            elif recording.values and not is_masked and _has_replaced_file(recording.values, key.values):
+                rejection = f"row {index}, but its uploaded file had other content"
             elif body is None:
                 rejection = f"row {index}, but its response depends on the earlier time, id or folder"
             else:
@@ -202,3 +204,9 @@ class Matcher:
     def _lines(self, request: str, values: Sequence[OwnValue], server: str) -> list[str]:
         lines = difference.lines_of(request, () if self._is_exact else values)
         return [f"server: {self._codec.hide(server)}", *lines] if server else lines
+
+
+def _has_replaced_file(recorded: Sequence[OwnValue], new: Sequence[OwnValue]) -> bool:
+    """Return whether an id now stands for other content, as it can if the script has chosen the id."""
+    kinds = {one.text: one.kind for one in recorded if one.kind.startswith(FILE_KIND)}
+    return any(kinds.get(one.text, one.kind) != one.kind for one in new)

@@ -119,9 +119,13 @@ async def passed_through(
     """Send a request that is not for a model, and yield its response. Raises MeshError."""
     parts = urlsplit(url)
     origin = f"{parts.scheme}://{parts.netloc}"
-    async with aclosing(HttpConnectionPool(origin, {}, connect_timeout_s=CONNECT_TIMEOUT_S, client=client)) as pool:
+    async with aclosing(
+        HttpConnectionPool(origin, {}, connect_timeout_s=CONNECT_TIMEOUT_S, client=client, returns_redirects=True)
+    ) as pool:
         reply = await pool.forward(url[len(origin) :], body, headers, method=method)
         passed = {name: value for name, value in reply.headers.items() if name not in _NOT_PASSED}
+        if method == "HEAD" and "content-length" in reply.headers:
+            passed["content-length"] = reply.headers["content-length"]
         yield Answer(reply.status, reply.body, chunks=reply.stream, headers=passed)
 
 

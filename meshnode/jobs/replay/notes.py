@@ -6,6 +6,9 @@ The hooks append JSON lines to the file `notes`:
     ["choice", "seed", SITE, VALUE]                                 adds to the choices of a site in the script
     ["choice", "order", SITE, POSITION, VALUE]                      replaces them from that position on
     ["warning", TEXT]                                               a warning that the hooks have printed
+    ["hooked port", PORT]                                           the local port of a hooked client's connection
+    ["connection", ADDRESS, PORT]                                   the server of any other connection of Python
+    ["baml", PID]                                                   a process has loaded BAML, whose client is compiled
 
 Choices are stored in the run's copies, and each later attempt finds them in a JSON file named after their kind.
 """
@@ -33,6 +36,7 @@ from meshnode.jobs.replay.own_values import OwnValue, OwnValues
 from meshnode.storage.copies import Part
 
 NOTES_VARIABLE = "_MESHNODE_JOB_NOTES"
+MAX_CONNECTION_NOTES = 1 << 16  # of each kind
 PAGE_BYTES = 16 << 10
 MAX_READ_BYTES = 4 << 20  # of new notes; a script that floods the file loses the older ones
 
@@ -51,6 +55,9 @@ class Notes:
     def __init__(self, attempt: Attempt) -> None:
         self.own_values = OwnValues(attempt.folders)
         self.environment: dict[str, str] = {}
+        self.hooked_ports: set[int] = set()
+        self.other_servers: set[tuple[str, int]] = set()
+        self.baml_processes: set[int] = set()
         self._attempt = attempt
         self._file: int | None = None
         self._offset = 0
@@ -76,17 +83,18 @@ class Notes:
         return self._offset > 0
 
     def close(self) -> None:
-        """Stop reading."""
+        """Read the last notes, and stop."""
+        self.update()
         if self._file is not None:
             os.close(self._file)
             self._file = None
 
     def mask(self, body: bytes) -> tuple[bytes, list[OwnValue]]:
         """Mask the values that the attempt has made up so far; see `OwnValues.mask`."""
-        self._update()
+        self.update()
         return self.own_values.mask(body)
 
-    def _update(self) -> None:
+    def update(self) -> None:
         """Read the new notes. A hook writes a value before the script can send it."""
         if self._file is None or (size := os.fstat(self._file).st_size) <= self._offset:
             return
@@ -106,6 +114,12 @@ class Notes:
                         self.own_values.add_time(text, layout)
                     case ["warning", str(text)]:
                         self._warnings.add(text, is_shown=True)
+                    case ["hooked port", int(port)] if len(self.hooked_ports) < MAX_CONNECTION_NOTES:
+                        self.hooked_ports.add(port)
+                    case ["connection", str(address), int(port)] if len(self.other_servers) < MAX_CONNECTION_NOTES:
+                        self.other_servers.add((address, port))
+                    case ["baml", int(pid)] if len(self.baml_processes) < MAX_CONNECTION_NOTES:
+                        self.baml_processes.add(pid)
                     case ["zone", int(offset_s)]:
                         self.own_values.add_zone(offset_s)
                     case ["choice", "seed", str(), int()] | ["choice", "order", str(), int(), [int(), float()]]:
@@ -113,7 +127,7 @@ class Notes:
 
     def take_parts(self) -> list[Part]:
         """Return the pages of choices that have changed since the last call."""
-        self._update()
+        self.update()
         changed, self._changed = self._changed, {}
         return list(changed.values())
 

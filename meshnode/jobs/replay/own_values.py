@@ -20,6 +20,7 @@ from meshnode.models.json_bodies import encode
 
 V = TypeVar("V")
 
+FILE_KIND = "file "  # followed by a hash; see `uploads`
 MAX_VALUES = 200_000  # codes, and formatted times; the oldest are forgotten
 MAX_SHAPES = 32
 MAX_WORD = 300  # longer words are encoded images or audio
@@ -43,7 +44,7 @@ _LINK = re.compile(
 
 
 class OwnValue(NamedTuple):
-    """A value in a request. kind: "folder NAME", "code LENGTH" or "time LAYOUT"; only equal kinds match."""
+    """A value in a request. kind: "folder NAME", "code LENGTH", "time LAYOUT" or "file HASH"; kinds must match."""
 
     kind: str
     text: str

@@ -120,6 +120,8 @@ class Redirects:
         url = urlsplit(target.url)
         if (request := recognize(target.url, url.path, body)) is None:
             raise InvalidInput("this route takes only model requests; send others to their own server")
+        # BAML repeats its base URL in a header. That is not a credential, and it differs between attempts.
+        headers = {name: value for name, value in headers.items() if not value.startswith(f"http://{self._address}/")}
         lacks_key = self._key in target.url or any(self._key in value for value in headers.values())
         prefix = VENDOR_HOSTS.get(url.netloc) if url.scheme == "https" else None
         keys = credentials_in(target.url, headers) if self._is_in_place else ()

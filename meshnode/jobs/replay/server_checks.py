@@ -111,15 +111,25 @@ async def is_vacant(url: str) -> bool:
     return False
 
 
-def _listens(port: int, gateway: str) -> bool:
-    of_job: set[int] = set()
+def job_processes(gateway: str) -> list[psutil.Process]:
+    """Return the processes with this value of `GATEWAY_VARIABLE`, and their descendants. Blocks."""
+    found = []
+    parents: set[int] = set()
     for process in psutil.Process().children(recursive=True):  # parents first
         with suppress(psutil.Error):
-            if process.ppid() in of_job or process.environ().get(GATEWAY_VARIABLE) == gateway:
-                of_job |= {process.pid, process.ppid()} - {os.getpid()}  # the supervisor adopts its daemons
-                sockets = process.net_connections("tcp")
-                if any(one.status == psutil.CONN_LISTEN and one.laddr.port == port for one in sockets):
-                    return True
+            if process.ppid() in parents or process.environ().get(GATEWAY_VARIABLE) == gateway:
+                parents |= {process.pid, process.ppid()} - {os.getpid()}  # the supervisor adopts its daemons
+                found.append(process)
+    return found
+
+
+def _listens(port: int, gateway: str) -> bool:
+    for process in job_processes(gateway):
+        with suppress(psutil.Error):
+            if any(
+                one.status == psutil.CONN_LISTEN and one.laddr.port == port for one in process.net_connections("tcp")
+            ):
+                return True
     return False
 
 

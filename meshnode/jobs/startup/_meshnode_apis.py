@@ -65,6 +65,16 @@ _APIS = (
 )
 _STREAMING_PATH = re.compile(r"(?:[-_]stream|stream(?:GenerateContent|RawPredict))/?$")
 _COHERE = re.compile(r"https://api\.cohere\.(?:ai|com)/")
+#: The file APIs of OpenAI, Anthropic and Google. Other services have such routes too, below other prefixes.
+_UPLOAD_PATH = re.compile(
+    r"(?:/v1|/upload/v1\w*|.*/(?:openai|anthropic|compatible-mode)(?:/v1)?)"
+    r"/(?:files|uploads(?:/[^/]+/(?:parts|complete))?)/?"
+)
+
+
+def is_upload_path(path: str) -> bool:
+    """Return whether a POST to this path uploads a file for later model requests, or part of one."""
+    return _UPLOAD_PATH.fullmatch(path) is not None
 
 
 def may_be_model_path(path: str) -> bool:

@@ -93,9 +93,13 @@ def _proxy(url: str, own: Any) -> str | None:
     return usual if usual and is_same else str(own)
 
 
+def _text(value: Any) -> str:
+    return os.fsdecode(value) if isinstance(value, bytes) else str(value)
+
+
 def _header(headers: Any, name: str) -> str:
     pairs = headers.items() if hasattr(headers, "items") else headers or ()
-    return next((os.fsdecode(value) for key, value in pairs if os.fsdecode(key).lower() == name), "")
+    return next((_text(value) for key, value in pairs if os.fsdecode(key).lower() == name), "")
 
 
 def _joined(body: Any) -> bytes:
@@ -116,7 +120,7 @@ def _refused(reason: str) -> OSError:
 def _is_httpx_candidate(transport: Any, request: Any) -> bool:
     is_local_socket = getattr(getattr(transport, "_pool", None), "_uds", None)
     return not is_local_socket and is_candidate(
-        request.method, str(request.url), request.headers.get("content-type", "")
+        request.method, str(request.url), request.headers.get("content-type", ""), request.headers.get("content-length")
     )
 
 
@@ -178,6 +182,13 @@ async def _aiohttp(send: Callable[..., Any], session: Any, method: str, str_or_u
         return await send(session, method, str_or_url, **options)
     if is_json:
         body = _joined(session._json_serialize(options["json"]))
+    elif is_form:  # an upload, which aiohttp itself encodes
+        form = aiohttp.FormData(data) if isinstance(data, (dict, list, tuple)) else data
+        options["data"] = form() if isinstance(form, aiohttp.FormData) else form
+        size = options["data"].size
+        if size is None or not is_candidate(method, str(url), kind, str(size)):
+            return await send(session, method, str_or_url, **options)
+        body = b""
     elif isinstance(data, aiohttp.Payload):
         body = _joined(data._value) if isinstance(data, aiohttp.BytesPayload) else b""
     elif data is not None and hasattr(data, "__aiter__"):
@@ -230,7 +241,8 @@ def _urllib3(
     port = "" if pool.port in (None, {"http": 80, "https": 443}.get(pool.scheme)) else f":{pool.port}"
     whole = f"{pool.scheme}://{host}{port}{url}" if url.startswith("/") else url
     given = pool.headers if headers is None else headers
-    if "_meshnode_gateway" in vars(pool) or not is_candidate(method, whole, _header(given, "content-type")):
+    length = _header(given, "content-length")
+    if "_meshnode_gateway" in vars(pool) or not is_candidate(method, whole, _header(given, "content-type"), length):
         return send(pool, method, url, body, headers, *args, **options)
     content = _joined(body)
     body = body if body is None or isinstance(body, str) else content

@@ -20,13 +20,18 @@ from typing import Any, NamedTuple
 from urllib.parse import quote, urlsplit
 
 if __package__:  # the node imports the constants
-    from meshnode.jobs.startup._meshnode_apis import may_be_model_path, recognize
+    from meshnode.jobs.startup._meshnode_apis import is_upload_path, may_be_model_path, recognize
 else:
-    from _meshnode_apis import may_be_model_path, recognize  # type: ignore[import-not-found,no-redef] # top-level
+    from _meshnode_apis import (  # type: ignore[import-not-found,no-redef] # top-level
+        is_upload_path,
+        may_be_model_path,
+        recognize,
+    )
 
 GATEWAY_VARIABLE = "_MESHNODE_JOB_GATEWAY"  # its URL, ending in the attempt's key
 DIRECT_VARIABLE = "_MESHNODE_JOB_DIRECT"
 ECONOMY_VARIABLE = "_MESHNODE_JOB_ECONOMY"
+MAX_UPLOAD_VARIABLE = "_MESHNODE_JOB_MAX_UPLOAD"  # in bytes; the gateways of earlier releases take no uploads
 ROUTE = "to"
 TARGET_HEADER = "x-meshnode-target"
 CHECK_HEADER = "x-meshnode-check"  # "own", "vacant" or "send": a question about the target, answered by 200 or 403
@@ -44,6 +49,7 @@ _VERSIONED = re.compile(r"/v\d")
 GATEWAY = os.environ.get(GATEWAY_VARIABLE, "")
 _GATEWAY_ORIGIN = GATEWAY.rpartition("/")[0] + "/"
 _DIRECT = os.environ.get(DIRECT_VARIABLE, "").split()
+_MAX_UPLOAD = int(os.environ.get(MAX_UPLOAD_VARIABLE, "-1"))
 #: The base URLs of meshnode's other gateways, which pass requests on to the job's: those of its clients.
 own_gateways = {os.environ.get("_MESHNODE_MODELS_BASE") or _GATEWAY_ORIGIN}
 _listening: set[tuple[str, int]] = set()
@@ -84,8 +90,11 @@ def is_direct(url: str, exempt: Collection[str]) -> bool:
     return any(one in (name, f"{name}:{port}") or name.endswith(f".{one}") for one in servers for name in names)
 
 
-def is_candidate(method: str, url: str, content_type: str) -> bool:
-    """Return whether `redirect` must see a request, which needs its whole body. Checks any other POST."""
+def is_candidate(method: str, url: str, content_type: str, length: str = "") -> bool:
+    """Return whether `redirect` must see a request, which needs its whole body. Checks any other POST.
+
+    length: its Content-Length, if that is known.
+    """
     if not GATEWAY or not url.startswith(("http://", "https://")):
         return False
     is_post, is_form = method.upper() == "POST", content_type.startswith("multipart/")
@@ -97,6 +106,8 @@ def is_candidate(method: str, url: str, content_type: str) -> bool:
         if not is_post:
             return is_catalog(url)
         path = urlsplit(url).path
+        if is_upload_path(path):
+            return int(length or 0) <= _MAX_UPLOAD
         may_name_model = "json" in content_type and (not path.strip("/") or _VERSIONED.search(path))
         if not is_form and (may_name_model or (path.strip("/") and may_be_model_path(path)) or is_catalog(url)):
             return True
@@ -117,12 +128,13 @@ def redirect(url: str, body: bytes, connection: Callable[[], dict[str, Any]], ti
         return Redirect(url, {**labels(body), **run})
     parts = urlsplit(url)
     is_model = recognize(url, parts.path, body) is not None
-    if not (is_model or is_catalog(url)):
+    is_upload = is_upload_path(parts.path) and len(body) <= _MAX_UPLOAD
+    if not (is_model or is_upload or is_catalog(url)):
         _check_unknown_post(url, body)
         return None
     host = parts.hostname or ""
     is_vacant = is_loopback(host) and not _is_listening(host, parts.port or (443 if parts.scheme == "https" else 80))
-    if not (is_model or is_vacant):
+    if (is_upload and is_vacant) or not (is_model or is_upload or is_vacant):
         return None
     if not is_vacant and is_this_host(host) and _check("own", f"{parts.scheme}://{parts.netloc}"):
         return None

@@ -15,21 +15,30 @@ from typing import Any
 
 #: As JSON, by name: the gateway's value, and the user's or null. It is set only under `meshnode exec`.
 REPLACED_VARIABLE = "_MESHNODE_JOB_REPLACED"
+BUNDLES_VARIABLE = "_MESHNODE_JOB_BUNDLES"  # the same for the CA bundles of `--proxy`
+AUTHORITY_VARIABLE = "_MESHNODE_JOB_AUTHORITY"  # the file with the proxy's own certificate
 PLACEHOLDERS_VARIABLE = "_MESHNODE_JOB_PLACEHOLDERS"  # as JSON, by name
 _SDKS = ("openai", "anthropic", "google", "litellm", "dspy", "langchain", "pydantic_ai", "llama_index", "inspect_ai")
 _ACCESSORS = ("os", "collections.abc", "_collections_abc")  # the modules of `getenv`, `get` and `in`
 
 
-def _replaced() -> Any:
-    return json.loads(os.environ.get(REPLACED_VARIABLE, "{}")).items()
+def _replaced(listing: str) -> Any:
+    return json.loads(os.environ.get(listing, "{}")).items()
+
+
+def restore(listing: str) -> dict[str, str]:
+    """Restore the variables that still have meshnode's values, and return those. listing: the one that lists them."""
+    removed = {}
+    for name, (ours, own) in _replaced(listing):
+        if os.environ.get(name) == ours:
+            removed[name] = os.environ.pop(name)
+            os.environ.update({} if own is None else {name: own})
+    return removed
 
 
 def install() -> None:
-    """Restore the variables that still have the gateway's values."""
-    for name, (ours, own) in _replaced():
-        if os.environ.get(name) == ours:
-            del os.environ[name]
-            os.environ.update({} if own is None else {name: own})
+    """Restore the user's base URLs, and provide the placeholders."""
+    restore(REPLACED_VARIABLE)
     if placeholders := json.loads(os.environ.get(PLACEHOLDERS_VARIABLE, "{}")):
         _fall_back_on(placeholders)
 
@@ -60,4 +69,5 @@ def _is_last_resort(frame: Any) -> bool:
 
 def for_child(environment: Mapping[str, Any]) -> dict[str, str]:
     """Return the gateway's values again, for the variables that the script has not changed."""
-    return {name: ours for name, (ours, own) in _replaced() if environment.get(name) == own}
+    replaced = [*_replaced(REPLACED_VARIABLE), *_replaced(BUNDLES_VARIABLE)]
+    return {name: ours for name, (ours, own) in replaced if environment.get(name) == own}

@@ -25,10 +25,12 @@ if __name__ == "sitecustomize":
     importlib.import_module("_meshnode_clients").install()
     if "_MESHNODE_JOB_SEED" in os.environ:
         _is_in_place = "_MESHNODE_JOB_REPLACED" in os.environ
-        _by_kind = ["_meshnode_shell"] if _is_in_place else ["_meshnode_tracebacks", "_meshnode_downloads"]
+        _by_kind = (
+            ["_meshnode_shell", "_meshnode_trust"] if _is_in_place else ["_meshnode_tracebacks", "_meshnode_downloads"]
+        )
         for _name in ("_meshnode_callers", "_meshnode_seeds", *_by_kind):
             importlib.import_module(_name).install()
-        for _name in ("_meshnode_notes", "_meshnode_order"):
+        for _name in ("_meshnode_notes", "_meshnode_order", "_meshnode_sockets"):
             importlib.import_module(_name).install()
         importlib.import_module("_meshnode_hooks").when_imported(
             "dspy.evaluate.evaluate", lambda module: importlib.import_module("_meshnode_evaluations").install(module)

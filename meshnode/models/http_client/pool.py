@@ -39,7 +39,8 @@ class HttpConnectionPool:
     """Connection pool for one model server. Relative paths start at `base`, "http(s)://host[:port]/path".
 
     headers: credentials and the like, sent with each request but never to another origin. client: the settings to use
-    instead of the node's. Raises ConfigError for an invalid URL.
+    instead of the node's. returns_redirects: a redirect that cannot be followed is a response, not an error.
+    Raises ConfigError for an invalid URL.
     """
 
     def __init__(
@@ -49,6 +50,7 @@ class HttpConnectionPool:
         *,
         connect_timeout_s: float = 5.0,
         client: ClientSettings | None = None,
+        returns_redirects: bool = False,
     ) -> None:
         url = _parse(base)
         if url is None:
@@ -60,6 +62,7 @@ class HttpConnectionPool:
         self._credentials = _validated(headers)
         self._connect_timeout_s = connect_timeout_s
         self._client = client
+        self._returns_redirects = returns_redirects
         is_plain = _is_plain_and_direct(url) if client is None else url.scheme == "http" and client.proxy is None
         self._plain = PlainTransport(url, connect_timeout_s) if is_plain else None
         self._httpx: HttpTransport | None = None
@@ -113,7 +116,7 @@ class HttpConnectionPool:
         self, method: str, url: str, headers: Mapping[str, str], body: bytes, private: Mapping[str, str] | None = None
     ) -> UpstreamResponse:
         credentials = self._credentials if private is None else private
-        fits_plain = private is None or _PLAIN_HEADERS.isdisjoint(private)
+        fits_plain = private is None or (method in ("GET", "POST") and _PLAIN_HEADERS.isdisjoint(private))
         for _ in range(MAX_REDIRECTS + 1):
             plain = self._plain if fits_plain and url.startswith(self.origin + "/") else None
             transport = plain or self._httpx or await self._load_httpx()
@@ -123,7 +126,12 @@ class HttpConnectionPool:
             if method == "GET" or not 300 <= response.status < 400:
                 return response
             mark_reached(a_model=False)
-            target = self._redirect_target(url, response)
+            try:
+                target = self._redirect_target(url, response)
+            except RemoteError:
+                if self._returns_redirects:
+                    return response
+                raise
             url = target.geturl()
             if not _is_same_server(self._url, target):
                 credentials = {}

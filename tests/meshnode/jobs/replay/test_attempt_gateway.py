@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import closing
 
 import httpx
 import pytest
 from msgspec.structs import replace
+from starlette.responses import Response
 
 from meshnode.core.text.redaction import registered_secrets
 from meshnode.errors import BudgetUsedUp, InvalidInput, StorageError, UnknownMethod, Unreachable
 from meshnode.evaluation.spending import spent_on
+from meshnode.gateway.http import connections
+from meshnode.gateway.http.server import HttpServer, listen
 from meshnode.jobs.attempt import UserShell
 from meshnode.jobs.replay import attempt_gateway, journal
 from meshnode.models.limits.run_budget import budget_limit
@@ -362,3 +366,19 @@ async def test_the_refusal_of_one_model_reaches_the_script(job: Job, nodes, monk
     async with job.attempt() as gateway:
         assert (await chat(gateway, model="gpt-4o")).status_code == 200
         assert (await chat(gateway, model="gpt-4.1")).status_code == status
+
+
+async def test_an_idle_connection_outlasts_one_to_a_node(job: Job, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(connections, "HEADER_TIMEOUT_S", 0.05)
+    usual = HttpServer(Response(), listen("127.0.0.1", 0))
+    await usual.start()
+    async with job.attempt() as gateway:
+        reader, writer = await asyncio.open_connection(*gateway.server.address.split(":"))
+        with closing(writer):
+            for _ in range(2):
+                other_reader, other_writer = await asyncio.open_connection(*usual.address.split(":"))
+                await other_reader.read()
+                other_writer.close()
+            await usual.close()
+            writer.write(b"GET /v1/models HTTP/1.1\r\n\r\n")
+            assert (await reader.readline()).startswith(b"HTTP/1.1 401")
