@@ -528,7 +528,8 @@ _DIVERGED = "the script sends other requests than before, so it pays for them ag
 
 def describe_replay(report: ReplayReport) -> str:
     """Return one line on how much an attempt replayed."""
-    line = f"replayed {report.replayed:,} of {report.recorded:,} recorded responses, and requested {report.requested:,}"
+    recorded = counted(report.recorded, "recorded response")
+    line = f"replayed {report.replayed:,} of {recorded}, and requested {report.requested:,}"
     return f"{line}; {report.masked:,} matched only with another time, id or folder" if report.masked else line
 
 

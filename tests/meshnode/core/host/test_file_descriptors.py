@@ -27,7 +27,7 @@ asyncio.run(main())
 
 def run_with_limit(hard: int) -> list[str]:
     done = subprocess.run([sys.executable, "-c", PROGRAM.format(hard=hard)], capture_output=True, text=True, check=True)
-    return done.stdout.splitlines()
+    return (done.stdout + done.stderr).splitlines()
 
 
 def test_a_soft_limit_is_raised_at_the_start_and_when_it_was_lowered() -> None:
@@ -35,7 +35,7 @@ def test_a_soft_limit_is_raised_at_the_start_and_when_it_was_lowered() -> None:
 
 
 def test_nearing_the_hard_limit_warns_once() -> None:
-    first, *log, last = run_with_limit(hard=64)
+    first, last, *log = run_with_limit(hard=64)
     assert (first, last) == ("degraded", "degraded (64, 64)")
     assert len(log) == 1
     assert "nearly all file descriptors are open" in log[0]

@@ -45,7 +45,7 @@ def test_a_value_cannot_hide_later_output(capsys: pytest.CaptureFixture[str]) ->
     print_status(evil)
     out, err = capsys.readouterr()
     assert (out + err).replace("\n", "").isprintable()
-    assert [line.split() for line in out.splitlines() if line.startswith((" second", "two"))] == [
+    assert [line.split() for line in out.splitlines() if line.startswith(("second", "two"))] == [
         ["second", "2"],
         ["two", "2"],
     ]
