@@ -20,6 +20,8 @@ ABOUT = """\
 
 - `--json` prints one JSON value on stdout, for scripts. Messages and progress go to stderr.
 - `meshnode --help` lists the everyday commands, and `meshnode --help-all` all of them.
+- The word `help` before a command, or after a group, is the same as `--help`.
+- Results go to stdout, and warnings to stderr. A piped table has a header, a rule and one line for each row.
 - `--on HOST` chooses the host that a command reports on or changes, by name or id.
 - A command exits with 0 on success, 1 on failure, 2 on a usage error, and 130 after Ctrl-C.
   An error is one line on stderr that begins with `error:`.
