@@ -215,17 +215,18 @@ async def test_the_meshs_key_goes_only_to_its_own_url_and_the_route_needs_the_at
         bearer, local = {"authorization": f"Bearer {key}"}, {"proxy": root(job.proxy)}
         vendor = await post(gateway, "https://api.openai.com/v1/chat/completions", HELLO, bearer, client=local)
         named = await post(gateway, f"{other.base}/chat/completions", HELLO, bearer)
-        no_model = await post(gateway, f"{other.base}/files", {"name": "a"})
+        upload = await post(gateway, f"{other.base}/files", {"name": "a"}, bearer)
+        no_model = await post(gateway, f"{other.base}/tickets", {"name": "a"})
         request = redirected(gateway, f"{other.base}/chat/completions", HELLO, bearer)
         async with httpx.AsyncClient(verify=False, trust_env=False) as client:
             request.url = request.url.copy_with(path="/guessed/to")
             guessed = await client.send(request)
-    assert [one.status_code for one in (vendor, named, no_model, guessed)] == [200, 401, 400, 404]
+    assert [one.status_code for one in (vendor, named, upload, no_model, guessed)] == [200, 401, 401, 400, 404]
     assert "--secret" in named.text
     assert job.server.asked[0].headers["authorization"] == "Bearer made-up-key-of-the-mesh"
-    (sent,) = other.asked
-    assert key not in repr(sent)
-    assert "key-of-the-mesh" not in repr(sent)
+    assert len(other.asked) == 2
+    assert key not in repr(other.asked)
+    assert "key-of-the-mesh" not in repr(other.asked)
 
 
 async def test_errors_reach_the_script_as_sent_until_the_server_has_worked_once(job: Job) -> None:
