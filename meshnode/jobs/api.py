@@ -213,7 +213,7 @@ class Jobs:
         words = [os.fspath(word) for word in ([command] if isinstance(command, str | os.PathLike) else command)]
         root = None if folder is None else Path(folder)
         packed = await asyncio.to_thread(package, words, root, options, self._site().known_secrets())
-        for warning in () if JOB_VARIABLE in os.environ else (*packed.warnings, *packed.notices):
+        for warning in () if JOB_VARIABLE in os.environ else packed.warnings:
             log.warning(warning)
         return packed
 

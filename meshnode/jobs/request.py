@@ -218,7 +218,6 @@ class Package:
 
     passed, withheld: the exported variables that the project names, which the job gets or does not get.
     warnings: on anything else that the command has here, and will lack as a job.
-    notices: warnings on what most commands never miss. They are shown at submission, and not stored with the job.
     """
 
     request: JobRequest
@@ -227,7 +226,6 @@ class Package:
     passed: Sequence[str] = ()
     withheld: Sequence[str] = ()
     warnings: Sequence[str] = ()
-    notices: Sequence[str] = ()
 
     def dotenv_variables(self) -> dict[str, str]:
         """Return the variables of the project's `.env` files. The file that `load_dotenv()` finds takes precedence."""
@@ -296,7 +294,7 @@ def package(
         interpreters = [python] if python else shell_interpreters(root, is_script=request.script is not None)
         project = msgspec.structs.replace(project, environment=find_environment(interpreters, root, words[0], imports))
     packed = _with_variables(Package(msgspec.structs.replace(request, project=project), root, excluded), known)
-    return replace(packed, warnings=[*warnings, *_left_behind(packed)], notices=list(_notices(packed)))
+    return replace(packed, warnings=[*warnings, *_left_behind(packed)])
 
 
 def _from_top(workdir: str, path: str) -> str:
@@ -305,7 +303,7 @@ def _from_top(workdir: str, path: str) -> str:
 
 
 def _left_behind(packed: Package) -> Iterator[str]:
-    """Yield a warning for the withheld files, and for the paths that variables name."""
+    """Yield a warning for the withheld files, the variables and the paths that they name, and the Git repository."""
     request, files = packed.request, packed.request.project.withheld_files
     yield from (f"{path} {withheld_reason(path)}" for path in files[:MAX_NAMED])
     if files[MAX_NAMED:]:
@@ -318,11 +316,6 @@ def _left_behind(packed: Package) -> Iterator[str]:
                 yield from NamedPaths([value], packed.folder, start, ()).check(request.project, packed.excluded, name)
             except InvalidInput as error:  # the command may not use this variable
                 yield str(error)
-
-
-def _notices(packed: Package) -> Iterator[str]:
-    """Yield a warning for the variables that stay behind, and for the Git repository."""
-    request = packed.request
     packages = [*request.command[:3], *(active.imported if (active := request.project.environment) else ())]
     if names := left_behind([*request.env, *request.secrets, *packed.withheld], packages):
         yield (

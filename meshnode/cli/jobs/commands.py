@@ -19,7 +19,7 @@ import click
 from meshnode.cli.common.file_options import FILE
 from meshnode.cli.common.options import budget_option, json_option, pairs_of, price_option, seconds_of
 from meshnode.cli.common.output import print_status
-from meshnode.cli.common.warning_output import print_warning, warn_of_input
+from meshnode.cli.common.warning_output import warn_of_input
 from meshnode.cli.connection.flags import mesh_options, no_mesh_option
 from meshnode.cli.connection.http_client import UPLOAD_S, get, post_lines
 from meshnode.cli.connection.mesh_connection import MeshConnection
@@ -275,8 +275,6 @@ def _report_shipment(packed: Package, *, shows_log: bool) -> None:
         print_status(f"set to the job's key for the mesh's models: {', '.join(request.project.key_names)}")
     for warning in packed.warnings:
         warn_of_input(warning)
-    for notice in packed.notices:
-        print_warning(notice)
     if (active := request.project.environment) is None:
         print_status("your environment lacks what the command needs, so the project or its host decides the packages")
     else:

@@ -61,9 +61,7 @@ def test_all_that_stays_behind_is_named_briefly(project, monkeypatch):
     ordinary = {"PATH": os.environ["PATH"], "LS_COLORS": "a", "GNOME_SHELL_SESSION_MODE": "b", "OPENAI_API_KEY": "c"}
     monkeypatch.setattr(os, "environ", ordinary | {f"A{n}": "1" for n in range(20)} | {"JOB_LIMIT": "3"})
     (project / ".git").mkdir()
-    packed = package(["job.py", "log.txt", f"{project}/src"], None, {})
-    listed, absolute, key = packed.warnings
-    variables, git = packed.notices
+    listed, absolute, key, variables, git = package(["job.py", "log.txt", f"{project}/src"], None, {}).warnings
     assert "log.txt is not sent" in listed
     assert f"must have {project}/src" in absolute
     assert key.startswith("keys.csv is withheld because it seems to hold a key")
