@@ -130,8 +130,7 @@ class AttemptGateway:
             return f"holding its model requests: {self._writer.waiting}"
         for flight in self._flights:
             if flight.failure is not None:
-                cause = "for a valid API key" if flight.is_key_rejected else "out an outage"
-                return f"waiting {cause}: {self._codec.hide(str(flight.failure))}"
+                return f"{flight.activity}: {self._codec.hide(str(flight.failure))}"
         reason = self._sender.wait_reason() if self._flights else None
         return reason and f"waiting: {self._codec.hide(reason)}"
 

@@ -26,7 +26,7 @@ class Flight:
         self.clients = 0
         self.headers: Mapping[bytes, bytes] = {}
         self.failure: MeshError | None = None
-        self.is_key_rejected = False  # that failure lasts until the mesh gets another key
+        self.activity = ""  # what it does about that failure, such as "waiting out an outage"
         self.was_read = False  # a client has begun to read its stream
         self.is_abandoned = False  # the user has interrupted the command meanwhile
         self.is_held = asyncio.Event()  # see `billable.is_held`

@@ -123,17 +123,27 @@ class Sender:
                 break
             if flight.has_begun or remedy is Remedy.DELIVER or failures_alone == FAILURES_TO_BLAME:
                 return outcome, await _with_spelling_hint(call, outcome, error)
-            pause_s = await self._pause(call, flight, outcome, error, pause_s)
+            pause_s = await self._pause(call, flight, outcome, error, pause_s, is_outage=remedy is Remedy.WAIT)
             is_server_well = False
             if remedy is Remedy.PROBE and pause_s > FIRST_PAUSE_S:  # short outages end without paying for a probe
                 is_server_well = await self._probe(call, flight, outcome, pause_s)
         return None
 
     async def _pause(
-        self, call: Call, flight: Flight, outcome: Answer | MeshError, error: MeshError, last_s: float
+        self,
+        call: Call,
+        flight: Flight,
+        outcome: Answer | MeshError,
+        error: MeshError,
+        last_s: float,
+        *,
+        is_outage: bool,
     ) -> float:
-        """Back off after a failure, and return the backoff in seconds."""
-        flight.is_key_rejected = verdict_of(outcome) is Verdict.KEY_REJECTED
+        """Back off after a failure, and return the backoff in seconds. is_outage: the request is not at fault."""
+        if verdict_of(outcome) is Verdict.KEY_REJECTED:
+            flight.activity = "waiting for a valid API key"
+        else:
+            flight.activity = "waiting out an outage" if is_outage else "checking for an outage"
         flight.failure, pause_s = error, backoff_delay(last_s, MAX_PAUSE_S, minimum=FIRST_PAUSE_S)
         wait_s = max(pause_s, error.retry_after_s if isinstance(call, NamedCall) else 0.0)  # nothing else retries
         with suppress(TimeoutError):
@@ -250,7 +260,7 @@ class Sender:
             is_charged = verdict_of(outcome).may_be_billed and (isinstance(outcome, MeshError) or outcome.usage)
             probes = deque([minimal]) if is_charged and minimal is not None else probes
             probes.rotate()
-            pause_s = await self._pause(call, flight, outcome, error, pause_s)
+            pause_s = await self._pause(call, flight, outcome, error, pause_s, is_outage=True)
         return False
 
 

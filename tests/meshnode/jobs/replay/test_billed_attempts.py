@@ -184,3 +184,17 @@ def test_every_format_has_a_minimal_probe(form: Any, fields: dict[str, Any]) -> 
     body = minimal_probe(Call("m", form, json.dumps({"model": "m", **fields}).encode())).body.decode()
     assert PROMPT in body
     assert not any(text in body for text in ("poison", "64000", "thinking"))
+
+
+async def test_one_bad_prompt_is_not_called_an_outage(job: Job) -> None:
+    job.server.answer_by(failing_on_poison(FAILURES["500"]))
+    reasons = set()
+    async with job.attempt() as gateway:
+        await chat(gateway)
+        request = asyncio.create_task(chat(gateway, "poison"))
+        while not request.done():
+            reasons.add((gateway.waiting or "").partition(":")[0])
+            await asyncio.sleep(0)
+    assert request.result().status_code == 500
+    assert "checking for an outage" in reasons
+    assert "waiting out an outage" not in reasons
