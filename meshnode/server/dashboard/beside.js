@@ -47,7 +47,7 @@ function drawComparison(found) {
   const alike = before.program === after.program ? "None: both runs had the same state." : "The programs differ, but their states are identical.";
   $("versus-diff").replaceChildren(...(found.diff.length ? found.diff.slice(2).map((line) => make("span", { class: { "+": "plus", "-": "minus", "@": "soft" }[line[0]] }, `${line}\n`)) : [alike]));
   $("versus-changed").hidden = differ.length > 0;
-  setText($("versus-changed"), found.changed.length ? `${found.better + found.worse} rows changed, worst first` : "No rows changed.");
+  setText($("versus-changed"), found.changed.length ? `${counted(found.better + found.worse, "row")} changed, worst first` : "No rows changed.");
   return !differ.length && found.changed.length > 0;
 }
 

@@ -26,7 +26,7 @@ function drawCosts(spent, { limits, waiting }) {
       setText(name, one.name);
       set(name, "title", one.budget?.run_name ? `${one.name} (${one.budget.name})` : one.name);
       setText(money, one.unpriced_calls < one.calls || one.unconfirmed_usd ? spentOf({ ...one, unpriced_calls: 0 }) : one.budget ? usd(one.budget.spent_usd ?? 0) : "–");
-      set(money, "title", one.unpriced_calls ? `the price of ${formatNumber(one.unpriced_calls)} calls is unknown` : null);
+      set(money, "title", one.unpriced_calls ? `the price of ${counted(one.unpriced_calls, "call")} is unknown` : null);
       setText(calls, one.calls ? formatNumber(one.calls) : "–");
       setText(tokens, one.calls ? `${count(one.prompt_tokens)} + ${count(one.completion_tokens)}` : "–");
       setText(limit.firstChild, one.limit ?? "");

@@ -6,7 +6,7 @@ function drawMeshTrouble() {
   const { voters } = raftSummary(), dead = state.members.filter((one) => one.state === "dead");
   const voting = state.members.filter((one) => isPresent(one) && voters.includes(one.node_id)).length;
   const problems = [
-    voters.length > 0 && voting <= voters.length / 2 && `Only ${voting} of ${voters.length} voters are up, so runs cannot be submitted and budgets cannot change.`,
+    voters.length > 0 && voting <= voters.length / 2 && `Only ${voting} of ${voters.length} ${voters.length === 1 ? "voter is" : "voters are"} up, so runs cannot be submitted and budgets cannot change.`,
     dead.length > 0 && (dead.length === 1 ? `${nameOf(dead[0].node_id)} is down.` : `${dead.length} nodes are down.`),
   ].filter(Boolean);
   $("mesh-trouble").hidden = !problems.length;

@@ -7,7 +7,7 @@ function drawRaft(raft) {
   const alive = new Set(state.members.filter(isPresent).map((one) => one.node_id));
   const voting = raft.voters.filter((id) => alive.has(id)).length, needed = Math.floor(raft.voters.length / 2) + 1;
   const lost = raft.voters.length > 0 && voting < needed;
-  setText($("raft-state"), !raft.voters.length ? "no voters known" : lost ? `quorum lost: ${voting} of ${raft.voters.length}` : `${voting} of ${raft.voters.length} voters up`);
+  setText($("raft-state"), !raft.voters.length ? "no voters known" : lost ? `quorum lost: ${voting} of ${raft.voters.length}` : `${voting} of ${counted(raft.voters.length, "voter")} up`);
   set($("raft-state"), "data-state", lost || !raft.leader ? "bad" : "live");
   drawStats($("raft-figures"), [["leader", raft.leader ? nameOf(raft.leader) : "none"], ["term", count(raft.term)], ["committed", raft.commit === null ? "–" : String(raft.commit)]]);
   const shownIds = [...raft.voters, ...raft.learners].sort((a, b) => natural(nameOf(a), nameOf(b))).slice(0, 15);

@@ -79,6 +79,7 @@ function count(value) {
 }
 
 const formatNumber = new Intl.NumberFormat().format;
+const counted = (count, noun) => `${formatNumber(count)} ${noun}${count === 1 ? "" : "s"}`;
 const usd = (value) => (value === 0 ? "$0" : `$${value >= 0.1 ? value.toFixed(2) : value.toPrecision(2)}`);
 
 // Format a run's cost. Unpriced calls are listed separately, because "$0" would imply they were free.

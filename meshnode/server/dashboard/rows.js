@@ -123,8 +123,8 @@ function drawHistogram(bars, chosen, choose) {
     button.firstChild.firstChild.style.height = `${(100 * bar.n) / most}%`;
     setText(button.lastChild, bar.low === bar.high ? bar.text : (bar.low * scoreScale).toFixed(2));
     set(button, "aria-pressed", String(chosen === bar.text));
-    set(button, "aria-label", `${bar.n} examples with score ${bar.text}`);
-    set(button, "title", `${bar.n} examples with score ${bar.text}`);
+    set(button, "aria-label", `${counted(bar.n, "example")} with score ${bar.text}`);
+    set(button, "title", `${counted(bar.n, "example")} with score ${bar.text}`);
     button.onclick = () => choose(chosen === bar.text ? null : bar);
   });
 }

@@ -110,7 +110,7 @@ async function showList() {
 const comparisonUrl = (before, after, kept = node) => `/runs/${encodeURIComponent(before)}/beside/${encodeURIComponent(after)}${kept ? `?node=${encodeURIComponent(kept)}` : ""}`;
 
 // "small: 12 calls, 3,000 + 200 tokens, $0.0042"
-const formatModelUsage = (models) => models.map((one) => `${isolate(one.model)}: ${formatNumber(one.answered + one.failed)} calls, ${formatNumber(one.prompt_tokens)} + ${formatNumber(one.completion_tokens)} tokens${one.cost_usd === null ? "" : `, ${usd(one.cost_usd)}`}`).join("; ");
+const formatModelUsage = (models) => models.map((one) => `${isolate(one.model)}: ${counted(one.answered + one.failed, "call")}, ${formatNumber(one.prompt_tokens)} + ${formatNumber(one.completion_tokens)} tokens${one.cost_usd === null ? "" : `, ${usd(one.cost_usd)}`}`).join("; ");
 
 // --- one run ----------------------------------------------------------------------------------------------------
 
@@ -170,7 +170,7 @@ async function showRun(id) {
       drawn = run.done;
       scores = await request(`/runs/${id}/scores`, { trial });
       $("spread").hidden = !scores.index.length || !isScored(run);
-      setText($("spread-count"), `${formatNumber(scores.index.length)} examples`);
+      setText($("spread-count"), counted(scores.index.length, "example"));
       select(true);
     }
     history.show(run);

@@ -10,7 +10,7 @@ const formatJobScore = (score) => (Math.abs(score) < 1 && Number(score.toFixed(2
 // Return the best score as a pair for `drawStats`, or null. Older releases send no history.
 function bestScoreOf(run, label = "best score") {
   const [best] = [...(run.score_history?.evaluations ?? [])].sort(byRank);
-  return best ? [`${label}, on ${formatNumber(best.examples)} examples`, best.score.toFixed(2)] : null;
+  return best ? [`${label}, on ${counted(best.examples, "example")}`, best.score.toFixed(2)] : null;
 }
 
 class ScoreHistory {
@@ -42,9 +42,9 @@ class ScoreHistory {
     if (!this.evaluations.length) return;
     const ranked = [...this.evaluations].sort(byRank), sizes = [...new Set(ranked.map((one) => one.examples))];
     const size = sizes.includes(this.size) ? this.size : sizes[0], chosen = this.numbers.has(this.chosen) ? this.chosen : ranked[0].prompt;
-    sync($("history-size"), sizes, (one) => one, (one) => make("option", { value: one }, `${formatNumber(one)} examples`), () => {});
+    sync($("history-size"), sizes, (one) => one, (one) => make("option", { value: one }, counted(one, "example")), () => {});
     $("history-size").value = size;
-    setText($("history-legend"), `${formatNumber(this.evaluations.length)} evaluations${this.isTrimmed ? ", without the smallest" : ""}; the line shows the best so far on ${formatNumber(size)} examples`);
+    setText($("history-legend"), `${counted(this.evaluations.length, "evaluation")}${this.isTrimmed ? ", without the smallest" : ""}; the line shows the best so far on ${counted(size, "example")}`);
     this.drawChart(size, chosen);
     this.drawPrompts(ranked, chosen);
   }
@@ -60,12 +60,12 @@ class ScoreHistory {
     const steps = followed.map((one, i) => `${i ? "H" : "M"}${x(timeOf(one))}${i ? "V" : " "}${y((best = Math.max(best, one.score)))}`);
     chart.append(make("path", { class: "best", d: `${steps.join("")}H${x(span / length)}` }));
     for (const one of [...this.evaluations.filter((other) => other.examples !== size), ...followed]) {
-      const isFollowed = one.examples === size, title = `prompt ${this.numbers.get(one.prompt)}: ${one.score} on ${one.examples} examples`;
+      const isFollowed = one.examples === size, title = `prompt ${this.numbers.get(one.prompt)}: ${one.score} on ${counted(one.examples, "example")}`;
       const dot = make("circle", { cx: x(timeOf(one)), cy: y(one.score), r: isFollowed ? 5 : 3, class: `${isFollowed ? "dot-best" : "dot-small"}${one.prompt === chosen ? " dot-chosen" : ""}` }, make("title", {}, title));
       dot.addEventListener("click", () => this.choose(one.prompt));
       chart.append(dot);
     }
-    set(chart, "aria-label", `Scores of ${scores.length} evaluations over time; the best on ${size} examples is ${best}`);
+    set(chart, "aria-label", `Scores of ${counted(scores.length, "evaluation")} over time; the best on ${counted(size, "example")} is ${best}`);
   }
 
   drawPrompts(ranked, chosen) {

@@ -7,7 +7,7 @@ const WITH_DEMOS = 1; // the trial of the held-out rows with the demos; those wi
 function selectionStatsOf(run) {
   const { held_out: test, score, decided, demos, tolerated } = run.summary;
   return [
-    test ? [`held-out score, on ${formatNumber(test.examples)} examples`, test.score.toFixed(2)] : ["held-out score", isInProgress(run) ? "not measured yet" : "not measured"],
+    test ? [`held-out score, on ${counted(test.examples, "example")}`, test.score.toFixed(2)] : ["held-out score", isInProgress(run) ? "not measured yet" : "not measured"],
     test && demos !== 0 && differenceStatOf(test, "gain"),
     test && demos !== 0 && ["without demos", test.base_score.toFixed(2)],
     !test && score !== undefined && ["search score, which is optimistic", score.toFixed(2)],
@@ -29,7 +29,7 @@ function drawSizes(run) {
   $("sizes-chart").style.display = sizes.length > 1 ? "" : "none";
   if (sizes.length < 2) return;
   const points = [...sizes].reverse().map((one) => { // of equal scores, the smaller size wins, and gets the label
-    const label = [`${one.demos} demos`, tokensOf(one) && `${tokensOf(one)} tokens`, costOf(one)].filter(Boolean).join(", ");
+    const label = [counted(one.demos, "demo"), tokensOf(one) && `${tokensOf(one)} tokens`, costOf(one)].filter(Boolean).join(", ");
     return { score: one.score, cost: one.demos, isGray: one.demos !== chosen, label, title: `${label}: search score ${one.score.toFixed(2)}` };
   });
   drawScoreAgainstCost($("sizes-chart"), points, "demos", (tick) => (Number.isInteger(tick) ? tick : ""));

@@ -19,7 +19,7 @@ function drawTradeoff(runs, urlOf) {
   $("tradeoff").hidden = !groups.length;
   if (!groups.length) return;
   sync(choice, groups, ([key]) => key, ([key]) => make("option", { value: key }), (option, [, [run]]) => {
-    setText(option, `${isolate(run.program)} · ${isolate(run.metric ?? "")} · ${formatNumber(run.examples)} examples · data ${run.data?.slice(0, 6)}`);
+    setText(option, `${isolate(run.program)} · ${isolate(run.metric ?? "")} · ${counted(run.examples, "example")} · data ${run.data?.slice(0, 6)}`);
   });
   choice.onchange = () => drawTradeoff(runs, urlOf);
   const [, shown] = groups.find(([key]) => key === choice.value) ?? groups[0];

@@ -31,16 +31,16 @@ function differenceStatOf(test, name) {
 // Return an optimization's figures for `drawStats`, the held-out score first.
 function optimizationStatsOf(run) {
   const { held_out: test } = run.summary, { score, base_score: base } = standingOf(run), candidates = candidatesOf(run);
-  const counted = (status) => candidates.filter((one) => one.status === status).length;
+  const countWith = (status) => candidates.filter((one) => one.status === status).length;
   return [
-    test && [`held-out score, on ${formatNumber(test.examples)} examples`, test.score.toFixed(2)],
+    test && [`held-out score, on ${counted(test.examples, "example")}`, test.score.toFixed(2)],
     test?.interval && ["its 95 % interval", formatInterval(test.interval)],
     test && differenceStatOf(test, "against the base"),
     [test ? "score in the search" : "score", score?.toFixed(2) ?? "–"],
     run.progress?.is_testing && ["held-out score", "testing"],
     ["baseline", base?.toFixed(2) ?? "–"],
     ["trials", run.progress ? `${run.progress.done} of ${run.progress.budget}` : String(run.trials.length)],
-    counted("dropped") && ["dropped early", String(counted("dropped"))],
+    countWith("dropped") && ["dropped early", String(countWith("dropped"))],
   ].filter(Boolean);
 }
 
@@ -94,13 +94,13 @@ function drawCourse(candidates, spent, pick, picked) {
     const isDropped = one.status === "dropped", isBetter = !isDropped && one.score > best;
     if (isBetter) line += `${line ? "H" : "M"}${x(at(one))}${line ? "V" : " "}${y((best = one.score))}`;
     const kind = one.error ? "dot-bad" : isDropped ? "dot-dropped" : isBetter ? "dot-best" : "dot-one";
-    const title = `trial ${one.number}: ${one.score}${isDropped ? `, dropped after ${one.examples} examples` : ""}`;
+    const title = `trial ${one.number}: ${one.score}${isDropped ? `, dropped after ${counted(one.examples, "example")}` : ""}`;
     const dot = make("circle", { cx: x(at(one)), cy: y(one.score), r: isBetter ? 5 : 3.5, class: `${kind}${one.number === picked ? " dot-chosen" : ""}` }, make("title", {}, title));
     dot.addEventListener("click", () => pick(one.number));
     return dot;
   });
   chart.append(make("path", { class: "best", d: line && `${line}H${x(end)}` }), ...dots);
-  set(chart, "aria-label", `Score of ${ended.length} trials; the best is ${best}${isPriced ? ` after ${usd(end)}` : ""}`);
+  set(chart, "aria-label", `Score of ${counted(ended.length, "trial")}; the best is ${best}${isPriced ? ` after ${usd(end)}` : ""}`);
 }
 
 function drawModelTradeoff(points, pick) {
