@@ -112,14 +112,7 @@ def newest_runs(limit: int, url: str | None, node: MeshConnection) -> list[Run]:
     if node.is_explicit:
         return newest(limit, runs=url, node=node.any_node())
     member = node.optional_node() if url is None else None
-    saved = None if member is None else load_saved_mesh()
-    if (
-        saved
-        and member
-        and not node.is_temporary
-        and member.mesh_id == saved.mesh_id
-        and not os.environ.get("MESHNODE_RUNS")
-    ):
+    if member is not None and _shares_run_store(member):
         with suppress(Unreachable):  # it lists this machine's store too, which saves loading the database library
             return newest(limit, node=member)
     found = newest(limit, runs=url)
@@ -131,6 +124,13 @@ def newest_runs(limit: int, url: str | None, node: MeshConnection) -> list[Run]:
         # The mesh's record of a run replaces this machine's copy.
         found = sorted({run.run_id: run for run in found}.values(), key=attrgetter("created"), reverse=True)
     return found[:limit]
+
+
+def _shares_run_store(member: LocalNode) -> bool:
+    """Return whether a node is the saved mesh's running one, whose run store is this command's default."""
+    saved = load_saved_mesh()
+    is_saved = saved is not None and member.pid is not None and member.mesh_id == saved.mesh_id
+    return is_saved and not os.environ.get("MESHNODE_RUNS")
 
 
 def detached_statuses() -> dict[str, str]:

@@ -399,7 +399,7 @@ def _report(
     if cluster_apart_from(node.mesh_id):
         print_warning(
             "this node is not in the local cluster, and commands and scripts now use its mesh; to return to the "
-            "cluster, run `meshnode down --leave`, and give --accept-apps or --provider to `meshnode cluster up`"
+            "cluster, run `meshnode down`, and give --accept-apps or --provider to `meshnode cluster up`"
         )
     if "name" in health:
         print_status(f"warning: {health['name']['problem']}")
