@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from meshnode.core.host.node_registry import process_start
+from meshnode.testing.processes import spawn_node, wait_ready
 from tests.meshnode.cli.command import CommandLine
 from tests.support.commands import COMMANDS
 from tests.support.ports import free_base
@@ -102,6 +103,23 @@ def test_whatever_runs_apart_from_the_cluster_says_so(laptop):
 
     kill(node)
     assert "meshnode cluster up" in laptop.connect()[1]
+
+
+@pytest.mark.slow
+def test_a_script_finds_a_node_that_was_started_by_hand_unless_that_is_ambiguous(laptop):
+    files = (laptop.home / "node.log", laptop.home / "node.ready")
+    node = spawn_node("by-hand", ["--port=0"], *files, environment=laptop.environment)
+    try:
+        wait_ready(node)
+        laptop("vars register shared int 1")
+        assert laptop.connect() == (["shared"], "")
+        laptop(ONE_NODE)
+        laptop("vars list", code=1)
+        variables, warnings = laptop.connect()
+        assert variables == []
+        assert "several meshes" in warnings
+    finally:
+        kill(node)
 
 
 @pytest.mark.slow

@@ -43,8 +43,7 @@ def settings_for_my_mesh(warn: Callable[[str], object], *, own_setting: str | No
             warn(f"{USING_SAVED_MESH}; {how_to_join(cluster)}")
         return saved
     try:
-        # A node in this process may be waiting for this very thread.
-        nodes = [node for node in my_nodes() if node.pid != os.getpid()]
+        nodes = my_nodes()
     except (ConfigError, OSError):  # a process without a mesh needs no runtime directory
         nodes = []
     if nodes:
@@ -65,6 +64,8 @@ def _settings_for_unsaved_mesh(nodes: list[LocalNode], own_setting: str | None) 
     if own_setting is not None:
         raise ConfigError(f"this process has its own {own_setting}; {advice}")
     for node in nodes:
+        if node.pid == os.getpid():
+            continue  # it may be waiting for this very thread
         try:
             needs_certificate = get_json(node, "/security", timeout_s=_LOCAL_TIMEOUT_S).get("certificates")
             settings = settings_for_node(node)
@@ -73,7 +74,7 @@ def _settings_for_unsaved_mesh(nodes: list[LocalNode], own_setting: str | None) 
         if needs_certificate:
             raise ConfigError(f"its members need a certificate; {advice}")
         return settings
-    raise ConfigError(f"{nodes[0].name} runs on this machine, but does not respond; see `meshnode doctor`")
+    raise ConfigError(f"no node on this machine responds over HTTP; {advice}")
 
 
 def cluster_beside_saved_mesh() -> dict[str, Any] | None:

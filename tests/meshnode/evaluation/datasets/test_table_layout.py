@@ -101,7 +101,7 @@ def test_a_table_without_a_header(write, text):
 @pytest.mark.parametrize("text", ["question,answer\n1,a,A\n2,b,B\n", "text\nHello, you\nGood day, all\n"])
 def test_a_header_that_is_too_short_is_not_taken_for_a_title(tmp_path, text):
     (tmp_path / "data.csv").write_text(text)
-    with pytest.raises(InvalidInput, match=r"line 2: \d cells, but \d columns"):
+    with pytest.raises(InvalidInput, match=r"line 2: \d cells?, but \d columns?"):
         read(tmp_path / "data.csv")
 
 
