@@ -22,7 +22,7 @@ def main() -> None:
 
     from meshnode.cli.common.hints import set_mesh_flags
     from meshnode.core.host.safe_stdout import open_standard_streams
-    from meshnode.errors import ConfigError, MeshError
+    from meshnode.errors import ConfigError, MeshError, NoLeader
 
     open_standard_streams()
     for stream in (sys.stdout, sys.stderr):
@@ -33,6 +33,10 @@ def main() -> None:
         code = _run()
     except ConfigError as error:
         _fail(str(error), 2)
+    except NoLeader as error:
+        from meshnode.core.host.setup_advice import restart_dead_nodes
+
+        _fail("; ".join(filter(None, (str(error), restart_dead_nodes()))), 1)
     except MeshError as error:
         _fail(str(error), 1)
     except KeyboardInterrupt:

@@ -19,6 +19,7 @@ import msgspec
 from meshnode.core.config.secrets import ConfiguredSecrets
 from meshnode.core.config.vendors import VENDORS
 from meshnode.core.text.redaction import Redaction
+from meshnode.core.text.suggestions import did_you_mean
 from meshnode.core.text.text_files import encoding_of
 from meshnode.errors import InvalidInput, TooLarge
 from meshnode.evaluation.options import is_run_name
@@ -395,7 +396,9 @@ def _locate(words: list[str], root: Path, workdir: str, *, is_fixed: bool) -> tu
             raise InvalidInput(f"{first}: no such file in {root}")
         return root, words  # a program of the host or of the environment
     if file is None:
-        raise InvalidInput(f"{first}: no such script in {root}")
+        wanted = root / first
+        hint = did_you_mean(wanted.name, (one.name for one in wanted.parent.glob(f"*{wanted.suffix}")), cutoff=0.8)
+        raise InvalidInput(f"{first}: no such script in {root}{hint and f'; {hint}'}")
     file = file.parent.resolve() / file.name
     if not file.is_relative_to(root):
         if is_fixed:

@@ -68,6 +68,14 @@ def laptop(tmp_path):
     laptop("cluster down")
 
 
+def test_first_mistakes_get_advice(laptop):
+    (laptop.home / "job.py").touch()
+    assert "did you mean 'job.py'?" in laptop("submit jbo.py", code=1).stderr
+    assert "did you mean '--version'?" in laptop("version", code=2).stderr
+    error = laptop("submit job.py", code=1).stderr
+    assert all(advice in error for advice in ("cluster up", "--accept-apps", "--here"))
+
+
 def test_a_script_finds_the_cluster(laptop):
     laptop(f"{ONE_NODE} --accept-apps")
     laptop("vars register shared int 1")
@@ -75,6 +83,8 @@ def test_a_script_finds_the_cluster(laptop):
     assert "meshnode cluster up --stand-in" in laptop("models").stderr
     for command, advice in (("down", "cluster down"), ("logs", "cluster logs"), ("restart", "cluster up")):
         assert f"meshnode {advice}" in laptop(command, code=1).stderr
+    assert "meshnode cluster logs node-1" in laptop("logs node-1", code=1).stderr
+    assert "waiting" not in laptop("raft remove node-9", code=1).stderr
     assert "did you mean 'node-1'?" in laptop("status --node node1", code=1).stderr
 
 
@@ -132,6 +142,7 @@ def test_killed_nodes_return_with_their_state_ports_and_flags(laptop):
         kill(*laptop.json("cluster status")[:count], laptop.record()["stand_in"])
         assert "the stand-in model again" in laptop("cluster status", code=1).stderr
         assert "meshnode cluster up" in laptop("status --node node-1", code=1).stderr
+        assert "meshnode cluster up" in laptop("vars get kills --consistency linearizable", code=1).stderr
         assert "warning" not in laptop("cluster up", folder=Path("/")).stderr
         assert laptop("vars get kills --consistency linearizable").stdout == f"{count - 1}\n"
         laptop(f"vars set kills {count}")
@@ -178,10 +189,10 @@ def test_only_a_data_directory_outlasts_down(laptop):
     laptop(f"{ONE_NODE} --data-dir kept --accept-apps")
     laptop("vars register kept int 1")
     key = laptop.json("keys list")
-    laptop("cluster down")
+    assert "is kept" in laptop("cluster down").stderr
     laptop(ONE_NODE)
     laptop("vars get kept", code=1)
-    laptop("cluster down")
+    assert "deleted" in laptop("cluster down").stderr
     laptop(f"{ONE_NODE} --data-dir kept")
     assert laptop("vars get kept").stdout == "1\n"
     assert laptop.json("keys list") == key

@@ -12,7 +12,7 @@ import click
 from meshnode.cli.common.options import json_option
 from meshnode.cli.common.output import print_json, print_status
 from meshnode.cli.connection.flags import mesh_options
-from meshnode.cli.connection.http_client import UPLOAD_S, post
+from meshnode.cli.connection.http_client import UPLOAD_S, get, post
 from meshnode.cli.connection.mesh_connection import MeshConnection
 from meshnode.core.host.setup_advice import start_with, uses_up
 from meshnode.core.text.counts import counted
@@ -64,7 +64,7 @@ def remove(target: str, node: MeshConnection, as_json: bool) -> None:
     It loses its vote immediately. The command then waits until its runs have been copied to other hosts, and fails
     if its disk is still needed.
     """
-    if not as_json:
+    if not as_json and any(target in (one["name"], one["node_id"]) for one in get(node, "/members")):
         print_status(f"waiting for {target} to lose its vote, and for its runs to be copied to other hosts")
     _change("remove", target, node, as_json, lambda after: _describe_removal(target, after))
 
@@ -77,7 +77,9 @@ def _change(op: str, target: str, node: MeshConnection, as_json: bool, done: Cal
 def _describe_removal(target: str, after: dict[str, Any]) -> str:
     """Describe the remaining voters. Earlier releases do not report their durability."""
     parts = (f"{target} was removed", f"the mesh has {counted(len(after['voters']), 'voter')}", after.get("durability"))
-    return "; ".join(filter(None, parts))
+    has_spare = len(after["voters"]) == 1 and after.get("learners")
+    spare = "a second voter would add no tolerance, so it waits for a third" if has_spare else ""
+    return "; ".join(filter(None, (*parts, spare)))
 
 
 def _describe_role(target: str, after: dict[str, Any]) -> str:

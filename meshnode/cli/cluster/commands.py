@@ -11,6 +11,7 @@ import click
 from meshnode.cli.common.options import json_option
 from meshnode.cli.common.output import print_json, print_status, print_table
 from meshnode.cli.connection.http_client import get
+from meshnode.core.host.node_registry import cluster_record
 from meshnode.core.host.saved_mesh import load_saved_mesh
 from meshnode.core.text.counts import counted
 from meshnode.core.text.suggestions import did_you_mean
@@ -123,6 +124,7 @@ def down(in_docker: bool, project: str, as_json: bool) -> None:
     from meshnode.cli.cluster import processes as cluster_processes
     from meshnode.testing import containers as cluster_containers
 
+    record = {} if in_docker else cluster_record()
     if in_docker:
         stopped, forced = cluster_containers.down(cluster_containers.DockerProject(project))
     else:
@@ -133,6 +135,10 @@ def down(in_docker: bool, project: str, as_json: bool) -> None:
     print_status(f"stopped {', '.join(stopped)}" if stopped else "no cluster nodes were running")
     if forced:
         print_status(f"killed because they did not stop in time: {', '.join(forced)}")
+    if record.get("kept"):
+        print_status(f"the state in {record['kept']} is kept; to use it again, give --data-dir to `cluster up`")
+    elif record.get("scratch"):
+        print_status("deleted the cluster's variables, limits and keys; its runs are still in `meshnode runs list`")
 
 
 @cluster.command()

@@ -44,7 +44,10 @@ def app_options(description: str) -> Callable[[C], C]:
 def check_app_flags(connection: MeshConnection) -> None:
     """Reject flags that conflict with --app, or that need it."""
     if connection.node is not None and connection.app is not None:
-        raise click.BadParameter("cannot be combined with --app; leave out one of them", param_hint="--node")
+        raise click.BadParameter(
+            "cannot be combined with --app; leave out one of them, or give the node's address with --seed",
+            param_hint="--node",
+        )
     if connection.no_mesh and connection.app is None:
         raise click.BadParameter("needs an app to run here; add --app MODULE:ATTR", param_hint="--no-mesh")
 

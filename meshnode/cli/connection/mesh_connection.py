@@ -154,7 +154,8 @@ class MeshConnection:
         """Return the chosen node, after a warning if it was preferred to a local cluster."""
         cluster = cluster_apart_from(node.mesh_id) if self.node is None else None
         if cluster is not None:
-            print_warning(f"{join_settings.USING_SAVED_MESH}; for the cluster, add --node {cluster['name']}")
+            flag = f"--node {cluster['name']}" if self.app is None else f"--seed {cluster['gossip']}"
+            print_warning(f"{join_settings.USING_SAVED_MESH}; for the cluster, add {flag}")
         return node
 
     @cached_property

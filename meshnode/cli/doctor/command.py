@@ -26,7 +26,7 @@ from meshnode.cli.monitoring.status import details
 from meshnode.core.addresses import join_address, split_address
 from meshnode.core.host.join_settings import settings_for_saved_mesh, settings_for_seeds
 from meshnode.core.host.node_registry import find, running, running_elsewhere, runtime_dir
-from meshnode.core.host.setup_advice import free_base_port, start_with
+from meshnode.core.host.setup_advice import free_base_port, restart_dead_nodes, start_with
 from meshnode.core.host.user_directories import state_dir
 from meshnode.core.text.counts import counted
 from meshnode.errors import ConfigError, MeshError
@@ -256,7 +256,8 @@ def _check_component(title: str, part: dict[str, Any], gossip: str | None = None
         )
     advice = f"{ADVICE}; a restart loses unwritten data" if "unwritten" in part else "see the node's log"
     if str(part.get("problem")).startswith(NO_LEADER):
-        advice = "start them again; only if their disks are lost for good, see `meshnode raft recover --help`"
+        advice = restart_dead_nodes() or "start them again"
+        advice += "; only if their disks are lost for good, see `meshnode raft recover --help`"
     shown = part.get("problem") or result or str(part.get("status"))
     return DoctorCheck(title, False, f"{part.get('status')} {result}".strip(), advice, shown=shown)
 

@@ -30,6 +30,7 @@ from meshnode.cli.jobs.sweeps import print_member_warnings, print_sweep, wait_fo
 from meshnode.cli.runs.detached import notify_option, print_run_status
 from meshnode.cli.runs.lookup import NotOneRun, resolve
 from meshnode.cli.setup.node_log import print_node_log
+from meshnode.core.host.node_registry import cluster_record
 from meshnode.core.text.counts import counted
 from meshnode.errors import AppError, InvalidInput, MeshError
 from meshnode.recovery import Reason
@@ -190,6 +191,8 @@ def logs(run: str | None, follow: bool, node: MeshConnection) -> None:
         try:
             print_local_log(run, node)  # a job that ran with --here
         except MeshError as local:
+            if any(one["name"] == run for one in cluster_record().get("nodes", ())):
+                raise InvalidInput(f"{run} is a node, not a run; for its log: meshnode cluster logs {run}") from None
             raise (local if local.reason == Reason.NO_COPY else error) from None
 
 
@@ -237,7 +240,14 @@ def _with_trailing_budget(packed: Package) -> Package:
 
 def _has_host(tags: dict[str, str], node: MeshConnection) -> bool:
     """Return whether a live member accepts jobs with these tags."""
-    members = (one for one in get(node, "/members?releases") if one["state"] in ("alive", "suspect"))
+    try:
+        known = get(node, "/members?releases")
+    except MeshError as error:
+        if error.reason != Reason.NO_LOCAL_NODE:
+            raise
+        advice = "a job needs a node with --accept-apps, or else --here"
+        raise MeshError(f"{error}; {advice}", reason=error.reason) from None
+    members = (one for one in known if one["state"] in ("alive", "suspect"))
     return any(one.get("accepts_apps") and tags.items() <= one["tags"].items() for one in members)
 
 

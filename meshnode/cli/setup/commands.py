@@ -105,9 +105,7 @@ def restart(as_json: bool) -> None:
     """
     if (before := _load()) is None:
         advice = (
-            "`meshnode cluster up` restarts the local cluster's dead nodes"
-            if has_cluster()
-            else "`meshnode up` starts one"
+            "for the local cluster, see `meshnode cluster up --help`" if has_cluster() else "`meshnode up` starts one"
         )
         raise MeshError(f"no mesh is saved here, so there is no node to restart; {advice}")
     launch = _Launch.checked(before, {})
