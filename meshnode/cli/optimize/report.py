@@ -11,6 +11,7 @@ from meshnode.cli.optimize.costs import print_trade_offs, target_pairs
 from meshnode.cli.optimize.result_file import write_state
 from meshnode.cli.runs.resume_hint import resume_hint
 from meshnode.core.text.counts import counted
+from meshnode.core.text.interval_text import describe_difference_interval, format_bounds
 
 ROWS = 20  # rows in the trial table
 NO_GAIN = "none; no candidate beat the base"
@@ -69,21 +70,21 @@ def report(result: dict[str, Any], out: Path | None, *, as_json: bool) -> None:
 
 def held_out_pairs(held_out: dict[str, Any] | None, best: int, base: str = "the base's {:.2f}") -> dict[str, object]:
     """Return the held-out score and the improvement over the base, for `print_pairs`."""
-    from meshnode.cli.runs.rows import format_interval
     from meshnode.optimization.held_out import why_worse
 
     if held_out is None:
         return {"improvement": "not established without a held-out score; give --test FILE" if best else NO_GAIN}
-    details = [f"95 % interval {format_interval(held_out)}"] if held_out["interval"] else []
+    bounds = format_bounds(held_out["interval"])
+    details = [f"95 % interval {bounds}"] if bounds else []
     details.append(counted(held_out["examples"], "test example"))
     details += [f"{held_out[name]} {name}" for name in ("failed", "cached") if held_out.get(name)]
-    low, high = held_out["difference_interval"]
+    interval = describe_difference_interval(*held_out["difference_interval"])
     is_worse = why_worse({"held_out": held_out}) is not None
     verdict = "established" if held_out["established"] else "worse than the base" if is_worse else "not established"
     difference = f"{held_out['difference']:+.2f} over {base.format(held_out['base_score'])}"
     return {
         "held-out score": f"{held_out['score']:.2f} ({'; '.join(details)})",
-        "improvement": f"{difference} (95 % interval {low:+.2f} to {high:+.2f}); {verdict}" if best else NO_GAIN,
+        "improvement": f"{difference} ({interval}); {verdict}" if best else NO_GAIN,
     }
 
 

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from meshnode.cli.common.output import CELL, brief, print_json_list, print_line, print_pairs, print_status, print_table
 from meshnode.core.text.counts import counted
+from meshnode.core.text.interval_text import describe_difference_interval, format_bounds
 from meshnode.core.text.json_text import to_json
 from meshnode.core.text.money import dollars_spent, plus_unconfirmed
 from meshnode.evaluation.conditions import RETRY_HINT
@@ -100,7 +101,7 @@ def print_comparison(before: StoredRun, after: StoredRun, most: int) -> None:
         {
             **scores,
             **apart,
-            "difference": f"{found.difference:+.2f}  (95 % interval {found.low:+.2f} to {found.high:+.2f})",
+            "difference": f"{found.difference:+.2f}  ({describe_difference_interval(found.low, found.high)})",
             "which is": verdict(found),
             **({} if found.p_value is None else {"exact test": f"p = {found.p_value:.2g}"}),
             "examples": f"{found.pairs}, {found.better} better, {found.worse} worse",
@@ -163,7 +164,7 @@ def format_failed(result: Mapping[str, Any]) -> str:
 
 def format_interval(result: Mapping[str, Any]) -> str | None:
     """Format a result's confidence interval, if it has one."""
-    return "{:.2f} to {:.2f}".format(*result["interval"]) if result.get("interval") else None
+    return format_bounds(result.get("interval"))
 
 
 def score_pairs(result: Mapping[str, Any]) -> dict[str, object]:

@@ -7,6 +7,7 @@ parse_values       parses values from the command line and forms
 json_text          encodes user values as JSON
 csv_text           writes CSV whose text no spreadsheet runs as a formula
 media              names encoded pictures, sounds and files
+interval_text      formats confidence intervals
 money              formats dollar amounts
 terminal_escaping  escapes control characters
 redaction          removes secrets

@@ -10,6 +10,7 @@ import dspy
 import msgspec
 
 from meshnode.core.logs import get_logger
+from meshnode.core.text.interval_text import describe_difference_interval, format_bounds
 from meshnode.core.text.money import dollars
 from meshnode.integrations.dspy.nearest import WithNearestDemos
 from meshnode.integrations.dspy.structure import named_predictors
@@ -59,7 +60,9 @@ class Report:
         return self.held_out.base_score if self.kept_base else self.held_out.score
 
     def __repr__(self) -> str:
-        return "\n".join(f"{label:15} {text}" for label, text in self._pairs().items())
+        pairs = self._pairs()
+        width = max(map(len, pairs))
+        return "\n".join(f"{label:{width}}  {text}" for label, text in pairs.items())
 
     def __deepcopy__(self, _: Any) -> Report:
         return self
@@ -72,16 +75,16 @@ class Report:
         advice = "give a testset, or at least 40 examples" if self.complete else "the budget ran out; raise budget_usd"
         pairs = {"held-out score": f"none; {advice}"}
         if (found := self.held_out) is not None:
-            interval = None if self.kept_base else found.interval
-            within = "" if interval is None else f"95 % interval {interval[0]:.2f} to {interval[1]:.2f}; "
+            interval = None if self.kept_base else format_bounds(found.interval)
+            within = "" if interval is None else f"95 % interval {interval}; "
             failed = f", {found.failed} failed" if found.failed and not self.kept_base else ""
             pairs["held-out score"] = f"{self.score:.2f} ({within}{found.examples} test examples{failed})"
-            low, high = found.difference_interval
+            spread = describe_difference_interval(*found.difference_interval)
             pairs["improvement"] = (
                 f"none; the best candidate tested worse ({found.score:.2f}), so this is the base"
                 if self.kept_base
-                else f"{found.difference:+.2f} over the base's {found.base_score:.2f} (95 % interval {low:+.2f} to "
-                f"{high:+.2f}); {'established' if found.established else 'not established'}"
+                else f"{found.difference:+.2f} over the base's {found.base_score:.2f} ({spread}); "
+                f"{'established' if found.established else 'not established'}"
             )
         if self.target is not None:
             met = "met" if found is not None else "met on the scoring set, but not tested"

@@ -26,7 +26,7 @@ function drawComparison(found) {
   const score = (run) => (run.score === null ? "–" : run.score.toFixed(2));
   drawStats($("versus-figures"), differ.length ? [["before", score(before)], ["after", score(after)]] : [
     ["before", found.before.toFixed(2)], ["after", found.after.toFixed(2)], ["difference", `${sign}${found.difference.toFixed(2)}`],
-    ["95 % interval", `${found.low.toFixed(2)} to ${found.high.toFixed(2)}`], ["better", String(found.better)], ["worse", String(found.worse)],
+    ["95 % interval", formatInterval([found.low, found.high])], ["better", String(found.better)], ["worse", String(found.worse)],
     ["examples", `${found.pairs}${found.only_first + found.only_second ? ` of ${found.pairs + found.only_first + found.only_second}` : ""}`],
     ...(found.infrastructure_failed ? [["left out: infrastructure failures", String(found.infrastructure_failed)]] : []),
     ...(found.duplicates ? [["duplicates, no further evidence", String(found.duplicates)]] : []),

@@ -21,7 +21,7 @@ function standingOf(run) {
   return best ? { best: best.number, score: best.score, base_score: done.find((one) => one.number === 0)?.score } : {};
 }
 
-const formatInterval = (bounds) => bounds.map((bound) => bound.toFixed(2)).join(" to ");
+const formatInterval = (bounds) => (bounds[0] === bounds[1] ? "no interval" : bounds.map((bound) => bound.toFixed(2)).join(" to "));
 
 // Return the held-out gain as a pair for `drawStats`.
 function differenceStatOf(test, name) {

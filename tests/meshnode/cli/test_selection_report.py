@@ -16,6 +16,9 @@ from meshnode.cli.optimize.selection_report import describe_tolerance, print_siz
 from meshnode.cli.runs.commands import runs
 from meshnode.errors import MeshError
 from meshnode.evaluation.state_loading import state_as_object
+from meshnode.integrations.dspy.report import Report
+from meshnode.optimization.results import HeldOut
+from meshnode.optimization.tradeoff import TradeOff
 from meshnode.storage import open_runs
 from tests.compatibility.releases import HERE
 
@@ -141,3 +144,17 @@ def test_runs_show_labels_each_score_of_a_selection(tmp_path, summary, expected)
     lines = lines_of(CliRunner().invoke(runs, ["show", "r1", "--runs", url], catch_exceptions=False).stdout)
     assert set(expected) <= set(lines)
     assert not [line for line in lines if line.startswith(("score ", "best "))]
+
+
+def test_an_interval_without_width_is_not_shown(capsys):
+    tested = TESTED | {"interval": [72.5, 72.5], "difference_interval": [30.0, 30.0]}
+    report_selection(selection(1, held_out=tested), None, as_json=False)
+    for text in (capsys.readouterr().out, str(Report(held_out=msgspec.convert(tested, HeldOut)))):
+        assert "95 %" not in text
+        assert "(too little variation for an interval); established" in text
+
+
+def test_the_dspy_report_aligns_a_long_label():
+    kind = TradeOff(**dict.fromkeys(TradeOff.__struct_fields__) | {"score": 80.0, "examples": 5})
+    first, second = str(Report(held_out=None, kinds={"nearest examples": kind})).splitlines()
+    assert first.index("none") == second.index("80.00")

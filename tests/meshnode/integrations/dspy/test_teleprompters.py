@@ -166,7 +166,7 @@ class Checked(dspy.Module):
 def test_a_retrieving_result_saves_loads_promotes_and_runs_remotely(router, tmp_path, build):
     best = Optimize(routed, retrieve=True, max_demos=1, max_trials=4).compile(build(), **DATA)
     assert (best.report.score, best.report.retrieves) == (100, True)
-    assert re.search(r"nearest examples 100.00 .* per 1,000 calls\n.*prompt caches", str(best.report))
+    assert re.search(r"nearest examples  100.00 .* per 1,000 calls\n.*prompt caches", str(best.report))
     best.save(file := tmp_path / "best.json")
     with pytest.raises(KeyError):
         build().load(file)
