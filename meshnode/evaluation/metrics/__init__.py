@@ -224,7 +224,9 @@ def _answer(fields: Any, what: str, field: str = "answer") -> Any:
         return fields[column]
     if field not in fields:
         there = ", ".join(map(str, fields)) or "nothing"
-        hint = f"choose a column with --map {field}=COLUMN" if what == "example" else "name a field, as in exact@FIELD"
+        hint = "name a field, as in exact@FIELD"
+        if what == "example":
+            hint += f", choose a column with --map {field}=COLUMN"
         raise LookupError(f"the {what} has no {field!r} to compare; {hint}, or use your own metric; it has {there}")
     return fields[field]
 

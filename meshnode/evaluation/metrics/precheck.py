@@ -29,7 +29,7 @@ def metric_mismatch(metric: str, examples: Iterable[Mapping[str, Any]]) -> str |
         return None
     answers = [one[name] for one in seen if (name := "answer" if "answer" in one else other_case("answer", one))]
     if not answers:
-        return f"the examples have no 'answer', which {metric} compares; {_suggest_column(seen[0])}"
+        return f"the examples have no 'answer', which {metric} compares; {_suggest_column(metric, seen[0])}"
     if isinstance(answers[0], Mapping):
         inner = next((str(name) for name in answers[0] if name in ("text", "value", "answer")), "text")
         return f"an 'answer' is an object, which never equals a string; select a field: --map answer=answer.{inner}"
@@ -61,15 +61,20 @@ def type_mismatch(example: Mapping[str, Any], prediction: Mapping[str, Any]) -> 
     return None
 
 
-def _suggest_column(example: Mapping[str, Any]) -> str:
+def _suggest_column(metric: str, example: Mapping[str, Any]) -> str:
     there = {str(name).strip().casefold(): str(name) for name in example}
     column = next(
         (there[name] for name in ("answer", "answers", *_ANSWERS, *_TRANSLATED_ANSWERS) if name in there), None
     )
     if column is None:
-        return f"the columns are {', '.join(map(str, example)) or 'nothing'}; choose one: --map answer=COLUMN"
-    inner = ".text" if isinstance(example[column], Mapping) and "text" in example[column] else ""
-    return f"is it {column!r}? --map answer={column}{inner}"
+        return (
+            f"the columns are {', '.join(map(str, example)) or 'nothing'}; choose one: --map answer=COLUMN, "
+            f"or --metric {metric}@COLUMN if the program's output has that name"
+        )
+    advice = f"is it {column!r}? --map answer={column}"
+    if isinstance(example[column], Mapping) and "text" in example[column]:
+        return f"{advice}.text"
+    return f"{advice}, or --metric {metric}@{column} if the program's output has that name"
 
 
 def _suggest_metric(metric: str, references: Sequence[Any]) -> str | None:

@@ -17,6 +17,8 @@ from meshnode.evaluation.metrics.precheck import metric_mismatch, type_mismatch
         ("f1", {"question": "a", "answers": {"text": ["b"]}}, "is it 'answers'? --map answer=answers.text"),
         ("exact", {"Frage": "a", "Antwort": "b"}, "is it 'Antwort'? --map answer=Antwort"),
         ("exact", {"a": 1, "b": 2}, "the columns are a, b; choose one: --map answer=COLUMN"),
+        ("f1", {"review": "a", "mood": "b"}, "--metric f1@COLUMN"),
+        ("exact", {"review": "a", "label": "b"}, "--metric exact@label"),
         ("exact", {"answer": {"text": "b"}}, "--map answer=answer.text"),
         ("exact", {"answer": ""}, "all answers are empty"),
         ("exact", {"answer": "2 + 2 = 4 #### 4"}, "use number"),
