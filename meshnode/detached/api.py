@@ -390,7 +390,10 @@ class RunHandle:
         """Return the error for waiting on a run that is inactive but not done."""
         run, resume = f"run {record.run_id}", f"meshnode runs resume {record.run_id}"
         if record.status == "failed":
-            return MeshError(f"{run} failed: {record.reason}; after fixing that, continue with `{resume}`")
+            return MeshError(
+                f"{run} failed: {record.reason}; to change its options, data or submitted code, start a new run; "
+                f"after any other fix, continue with `{resume}`"
+            )
         pause = pause_of(record, (await self._stored_status()).pause if record.reason else None)
         if pause is None:
             return MeshError(f"{run} was {record.status}")

@@ -164,9 +164,10 @@ def _reason(mesh: Mesh, record: RunRecord, polled: LiveProgress | MeshError | No
         if outage is not None and kind.waits_for_leader:
             return f"{outage}; it runs on, but its model requests, log and files may be held"
         return record.reason if polled.details is None else polled.details.get("waiting") or ""
-    copies = ", ".join(node_name(mesh, copy.node) for copy in record.copies)
+    holders = " or ".join(node_name(mesh, copy.node) for copy in record.copies)
+    waiting = f"waiting for any node with the run store that {holders} uses"
     if outage is not None:
         return f"no node can {'start it' if polled is None else 'take it over'}: {outage}"
     if polled is not None:
-        return f"its coordinator is unreachable; waiting for a node with a copy ({copies})"
-    return record.reason or f"waiting for a node with a copy ({copies}) to start it"
+        return f"its coordinator is unreachable; {waiting}"
+    return record.reason or f"{waiting} to start it"

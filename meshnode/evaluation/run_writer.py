@@ -22,7 +22,7 @@ import msgspec
 from meshnode.core.cleanup import uninterrupted
 from meshnode.core.host.user_directories import unix_user
 from meshnode.core.run_warnings import current_warnings
-from meshnode.errors import AppError, InvalidInput, MeshError, TooLarge, UnknownMethod
+from meshnode.errors import AppError, BudgetUsedUp, InvalidInput, MeshError, TooLarge, UnknownMethod
 from meshnode.evaluation import forward_rows
 from meshnode.evaluation.request import METRICS, PROMOTION, PreparedRun, RunRequest
 from meshnode.evaluation.results import EvaluationResult
@@ -134,7 +134,10 @@ class OpenRun:
                 with suppress(MeshError):  # do not mask the original error
                     self.store.delete_run(self.run_id)
                 return
-            if self._outcome is None and is_untouched and self.resumed_from is not None:
+            # Even the first execution of a detached run resumes it, so it has no earlier outcome to restore.
+            is_pending = self.run.state == "running" and self.run.settings.get("detached")
+            has_failed = is_pending and isinstance(error, Exception) and not isinstance(error, BudgetUsedUp)
+            if self._outcome is None and is_untouched and self.resumed_from is not None and not has_failed:
                 self.store.end_run(self.run_id, self.run.state, self.run.summary)
                 return
             state, summary = self._outcome or ("failed", None)

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import json
+import shlex
 import time
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -28,7 +29,7 @@ from meshnode.cli.optimize import report as optimize_report
 from meshnode.cli.optimize.result_file import write_state
 from meshnode.cli.optimize.selection_report import report_selection, round_view
 from meshnode.cli.optimize.view import live_view, print_view
-from meshnode.cli.runs.detached import format_run_spend, format_score, print_run_status
+from meshnode.cli.runs.detached import format_run_spend, format_score, print_run_status, progress_cells
 from meshnode.cli.runs.lookup import Target, resolve
 from meshnode.core.legacy_errors import reason_of
 from meshnode.core.text.money import dollars
@@ -48,13 +49,19 @@ _VIEWS = {"evaluation": progress_bar, "optimisation": live_view, "selection": ro
 @json_option
 def status(run: str | None, limit: int | None, node: MeshConnection, as_json: bool) -> None:
     """Show the progress of one detached run, or of the unfinished and the newest."""
+    show = "" if run is None else f"`meshnode runs show {shlex.quote(run)}` or "
+    with _advice_without_node(f"to read stored runs without a node, use {show}`meshnode runs list`"):
+        _print_status_of(run, limit, node, as_json=as_json)
+
+
+def _print_status_of(run: str | None, limit: int | None, node: MeshConnection, *, as_json: bool) -> None:
     target = None if run is None else resolve(run, node)
     if target and target.form == "sweep":
         print_sweep(get_sweep(target.run, node), as_json=as_json)
     elif target and target.form == "attached":
         _print_attached(_attached_status(target.run, node), as_json=as_json)
     elif run and target:
-        found = get(node, _detached_path(run, target))
+        found = get(node, _detached_path(run, target, node))
         print_run_status(found, as_json=as_json)
         if not as_json and (found["progress"] or {}).get("trials"):
             print_view(found["program"], found["progress"])
@@ -78,7 +85,9 @@ def status(run: str | None, limit: int | None, node: MeshConnection, as_json: bo
         if not listed:
             print_status("this mesh has no detached runs or jobs; `meshnode runs list` shows all stored runs")
             return
-        runs = (one | {"score": format_score(one), "spent": format_run_spend(one)} for one in listed)
+        runs = (
+            one | progress_cells(one) | {"score": format_score(one), "spent": format_run_spend(one)} for one in listed
+        )
         print_table(columns, ([one.get(key.lstrip("#")) for key in columns] for one in runs))
         if limit is None and len(listed) == LISTED:
             print_status("--limit N lists more")
@@ -121,7 +130,7 @@ def wait(
         _reject("job", {"--junit": junit, "--fail-under": fail_under})
         save_local_job(_attached_end(target.run, node), node, out, as_json=as_json)
         return
-    found = get(node, _detached_path(run, target))
+    found = get(node, _detached_path(run, target, node))
     if found["kind"] == "job":
         _reject("job", {"--junit": junit, "--fail-under": fail_under})
         wait_for_job(found, node, out, as_json=as_json)
@@ -198,19 +207,17 @@ def resume(
 ) -> None:
     """Continue a paused or failed detached run. To continue an `exec`, repeat it with --reuse RUN."""
     body: dict[str, Any] = {"prices": prices} if prices else {}
-    try:
+    with _advice_without_node(f"to continue an `exec`, repeat it with --reuse {run}"):
         target = resolve(run, node)
-    except MeshError as error:
-        if reason_of(error) != Reason.NO_LOCAL_NODE:
-            raise
-        hint = f"to continue an `exec`, repeat it with --reuse {run}"
-        raise MeshError(f"{error}; {hint}", reason=Reason.NO_LOCAL_NODE) from None
     if target.form == "sweep":
         _reject("sweep", {"--retry-failed": retry_failed or None})
         body["budget_usd"] = budget
     else:
         body |= {"budget": budget, "retry_failed": retry_failed}  # earlier releases know only this spelling
     after = _control("resume", run, target, node, body, as_json=as_json)
+    if after.get("kind") in ("selection", "optimisation") and not as_json:
+        command = ["meshnode", "runs", "wait", target.run, "--out", "FILE", *node.flags()]
+        print_status(f"write its result with `{shlex.join(command)}`")
     if retry_failed:
         _name_retried_code(target.run, node)
     charged = (after.get("spent_usd") or 0.0) + (after.get("unconfirmed_usd") or 0.0)
@@ -233,6 +240,17 @@ def delete(run: str, node: MeshConnection, as_json: bool) -> None:
 COMMANDS = (status, wait, cancel, pause, resume, delete)
 
 
+@contextmanager
+def _advice_without_node(advice: str) -> Iterator[None]:
+    """Add advice to the error that no node is running on this machine."""
+    try:
+        yield
+    except MeshError as error:
+        if reason_of(error) != Reason.NO_LOCAL_NODE:
+            raise
+        raise MeshError(f"{error}; {advice}", reason=Reason.NO_LOCAL_NODE) from None
+
+
 def _control(action: str, run: str, target: Target, node: MeshConnection, body: Any = None, *, as_json: bool) -> Any:
     """Apply an action to a detached run or to all members of a sweep. Print the outcome, and return it."""
     if target.form == "sweep":
@@ -240,7 +258,7 @@ def _control(action: str, run: str, target: Target, node: MeshConnection, body: 
         print_sweep(after, as_json=as_json)
         return after
     is_discard = (target.form, action) == ("upload", "delete")
-    path = f"/data/runs/{target.run}/discard" if is_discard else f"{_detached_path(run, target)}/{action}"
+    path = f"/data/runs/{target.run}/discard" if is_discard else f"{_detached_path(run, target, node)}/{action}"
     after = post(node, path, body)
     if action == "delete" and not as_json:
         print_status(f"deleted run {after['run']}")
@@ -276,10 +294,17 @@ def _reject(kind: str, options: dict[str, Any]) -> None:
         raise click.BadParameter(f"does not apply to a {kind}", param_hint=given[0])
 
 
-def _detached_path(run: str, target: Target) -> str:
+def _detached_path(run: str, target: Target, node: MeshConnection) -> str:
     """Return the route of a detached run. Raises InvalidInput for an attached run or a broken upload."""
     if target.form == "attached":
         which = f"run {run}" if run == target.run else f"{run!r} means run {target.run}, which"
+        if get(node, f"/data/runs/{target.run}/records")["settings"].get("detached"):
+            raise InvalidInput(
+                f"{which} belongs to another mesh, such as an earlier cluster, or a restore has dropped its record; "
+                f"read it with `meshnode runs show {target.run}`; to continue it, repeat its command attached with "
+                f"--resume {target.run}, or for a job with --reuse; a selection with --app must start again; "
+                "to free its space, use `meshnode runs prune`"
+            )
         raise InvalidInput(
             f"{which} is not detached; give an id that `meshnode runs status` lists; to continue an attached "
             f"evaluation, optimization or selection, repeat its command with --resume {target.run}, or for `exec` with "

@@ -109,7 +109,7 @@ def print_run_status(status: Mapping[str, Any], *, as_json: bool) -> None:
             "done": _format_done(status),
             **{name: value for name, value in figures.items() if value},
             "coordinator": status["owner"],
-            "copies": " and ".join(copies) if len(copies) > 1 else f"one copy, in the run store of {copies[0]}",
+            "copies": " and ".join(copies) if len(copies) > 1 else f"one copy, in the run store that {copies[0]} uses",
         }
     )
     if status["status"] == "paused" and status.get("unconfirmed_usd"):
@@ -118,10 +118,15 @@ def print_run_status(status: Mapping[str, Any], *, as_json: bool) -> None:
         print_status(status["pause"]["advice"])
 
 
-def _format_done(status: Mapping[str, Any]) -> str:
+def progress_cells(status: Mapping[str, Any]) -> dict[str, object]:
+    """Return a run's `done` and `total` for a table. Neither a percentage nor a job has a total."""
     if status.get("unit") == "percent":
-        return f"{status['done']}%"
-    return f"{status['done']} of {status['total']}" if status["total"] else str(status["done"])
+        return {"done": f"{status['done']}%", "total": None}
+    return {"done": status["done"], "total": status["total"] or None}
+
+
+def _format_done(status: Mapping[str, Any]) -> str:
+    return " of ".join(str(cell) for cell in progress_cells(status).values() if cell is not None)
 
 
 def format_score(status: Mapping[str, Any]) -> str | None:

@@ -1,0 +1,55 @@
+"""The status of a run on a local cluster, and the advice that comes with it, also after that cluster has ended."""
+
+import json
+import re
+
+import pytest
+
+from tests.e2e.test_local_cluster import ONE_NODE, laptop
+from tests.support.waiting import wait_until
+
+__all__ = ["laptop"]
+
+APP = """\
+import dspy, meshnode
+app = meshnode.App()
+app.lm(lambda: dspy.LM("mesh/gpt-4o-mini"))
+app.program("mood")(lambda: dspy.Predict("review -> mood"))
+"""
+
+
+def test_status_without_a_node_points_to_the_stored_runs(laptop):
+    assert re.search("runs show last.*runs list", laptop("runs status last", code=1).stderr)
+    assert "runs list" in laptop("runs status", code=1).stderr
+
+
+@pytest.mark.slow
+def test_a_failed_selection_during_and_after_its_cluster(laptop):
+    (laptop.home / "app.py").write_text(APP)
+    (laptop.home / "d.jsonl").write_text("\n".join(json.dumps({"review": f"r{n}", "mood": "good"}) for n in range(60)))
+    laptop(f"{ONE_NODE} --accept-apps --stand-in")
+    error = laptop("demos select mood d.jsonl --app app:app -k auto", code=1).stderr.splitlines()[-1]
+    run = laptop.json("runs status last")["run"]
+    resumed = laptop(f"runs resume {run}").stderr
+    laptop(f"runs wait {run}", code=1)
+    table = laptop("runs status").stdout
+    laptop("cluster down")
+    assert re.search(r"mood +failed", laptop("runs list").stdout)
+    assert re.search("exact@FIELD.*start a new run", error)
+    assert f"runs wait {run} --out FILE" in resumed
+    assert re.search(r"failed +\d+% ", table)
+    laptop(ONE_NODE)
+    assert "another mesh" in laptop(f"runs resume {run}", code=1).stderr
+
+
+@pytest.mark.slow
+def test_a_job_has_no_total_and_a_run_store_that_other_nodes_may_share(laptop):
+    laptop(f"{ONE_NODE} --accept-apps")
+    folder = laptop.home / "job"
+    folder.mkdir()
+    laptop("submit -- sleep 60", folder=folder)
+    wait_until(lambda: laptop.json("runs status last")["status"] == "running", "the job to start")
+    status = laptop.json("runs status last")
+    store = f"the run store that {status['copies'][0]} uses"
+    assert store in laptop("runs status last").stdout
+    assert re.search(rf"running +0 +{status['owner']}", laptop("runs status").stdout)
