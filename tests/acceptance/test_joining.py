@@ -157,7 +157,7 @@ def test_data_is_needed_while_another_server_is_only_stopped(machines: list[Mach
     box("up")
     box("vars register x int 1")
     box("down")
-    server("raft remove box")
+    assert "waiting for box to lose its vote, and for its runs" in server("raft remove box")
     assert "you can delete" in server("down --leave")
     move = box("down --leave").rpartition("run: ")[2].partition(" && meshnode ")[0]
     box(f"up {box.flags}")

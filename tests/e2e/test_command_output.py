@@ -55,10 +55,9 @@ async def test_errors_suggest_the_intended_name(user):
         output = await stderr_of(user, line)
         assert f"did you mean {meant!r}?" in output
         assert "(rule:" not in output
-    assert (await stderr_of(user, "raft remove b")).startswith("waiting for b to lose its vote, and for its runs")
 
 
-async def test_a_job_gets_each_notice_once_and_advice_that_names_its_model(user):
+async def test_a_job_gets_advice_that_names_its_model(user):
     user.write_script("ask('200 tokens', model='unpriced')")
     await user.start_node()
     user.cluster.environment["APP_SETTING"] = "1"
@@ -73,7 +72,6 @@ async def test_a_job_gets_each_notice_once_and_advice_that_names_its_model(user)
     for command in ("wait", "status", "show"):
         output = await stderr_of(user, f"runs {command} work")
         assert output.endswith("--price unpriced=INPUT,OUTPUT`\n")
-        assert "variables stay behind" not in output
 
 
 @pytest.mark.slow

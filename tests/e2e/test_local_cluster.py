@@ -69,10 +69,12 @@ def laptop(tmp_path):
 
 
 def test_first_mistakes_get_advice(laptop):
-    (laptop.home / "job.py").touch()
-    assert "did you mean 'job.py'?" in laptop("submit jbo.py", code=1).stderr
+    project = laptop.home / "project"
+    project.mkdir()
+    (project / "job.py").touch()
+    assert "did you mean 'job.py'?" in laptop("submit jbo.py", code=1, folder=project).stderr
     assert "did you mean '--version'?" in laptop("version", code=2).stderr
-    error = laptop("submit job.py", code=1).stderr
+    error = laptop("submit job.py", code=1, folder=project).stderr
     assert all(advice in error for advice in ("cluster up", "--accept-apps", "--here"))
 
 

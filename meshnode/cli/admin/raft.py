@@ -64,7 +64,8 @@ def remove(target: str, node: MeshConnection, as_json: bool) -> None:
     It loses its vote immediately. The command then waits until its runs have been copied to other hosts, and fails
     if its disk is still needed.
     """
-    if not as_json and any(target in (one["name"], one["node_id"]) for one in get(node, "/members")):
+    absent = [] if as_json else [one for one in get(node, "/members") if one["state"] != "alive"]
+    if any(target in (one["name"], one["node_id"]) for one in absent):
         print_status(f"waiting for {target} to lose its vote, and for its runs to be copied to other hosts")
     _change("remove", target, node, as_json, lambda after: _describe_removal(target, after))
 

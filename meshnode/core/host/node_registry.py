@@ -42,9 +42,7 @@ MIN_TOKEN = 20
 MAX_TOKEN = 16_384  # it must fit into the request headers
 SHARED_KEY_OFF = "off"
 CA_VARIABLE = "MESHNODE_TLS_CA_FILE"
-NO_NODE = (
-    "no node is running here; run `meshnode up` or `meshnode join TOKEN`, or for a local cluster, `meshnode cluster up`"
-)
+NO_NODE = "no node is running here; run `meshnode up`, `meshnode join TOKEN` or `meshnode cluster up`"
 
 CLUSTER_DIED = (
     "the local cluster's nodes are not running; `meshnode cluster up` starts them, and `cluster down` removes them"

@@ -264,7 +264,7 @@ async def test_eval_without_a_node_suggests_the_app_flag(meshnode: CommandLine, 
     (tmp_path / "data.jsonl").write_text('{"a": 1}\n')
     outcome = await meshnode.run("eval", "qa", "data.jsonl", "--metric", "exact")
     assert outcome.code == 1
-    assert "meshnode start, or evaluate in this process with --app MODULE:ATTR" in outcome.error
+    assert "`meshnode cluster up`, or evaluate in this process with --app MODULE:ATTR" in outcome.error
 
 
 async def test_ctrl_c_cancels_the_evaluation_at_the_node(meshnode: CommandLine, node: StandIn, tmp_path: Path) -> None:

@@ -48,7 +48,7 @@ def test_nothing_is_left_once_a_node_has_gone(runtime: Path) -> None:
     with registered(ready(), "secret"):
         assert list((runtime / "nodes").iterdir())
     assert not list((runtime / "nodes").iterdir())
-    with pytest.raises(MeshError, match=r"no node is running here; run `meshnode up` .*`meshnode cluster up`"):
+    with pytest.raises(MeshError, match=r"no node is running here; run `meshnode up`.*`meshnode cluster up`"):
         find(None)
 
 
