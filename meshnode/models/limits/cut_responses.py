@@ -16,6 +16,7 @@ _HOLDERS = (
 )  # fmt: skip
 _AT_LIMIT = frozenset({"length", "max_tokens", "max_output_tokens"})
 _MAX_DEPTH = 2
+_MAX_OVERRUN = 16  # tokens that a server may count beyond a limit that it has applied
 
 
 def states_limit(payloads: list[dict[str, Any]]) -> bool:
@@ -27,6 +28,9 @@ def is_cut_short(sent: RequestProfile, payloads: list[dict[str, Any]], usage: Us
     """Return whether a response has ended at its request's output limit."""
     assert sent.max_output is not None, "only a request with a limit can be cut"
     if usage is not None:
+        is_beyond_limit = not usage.estimated and usage.completion > (sent.max_output + _MAX_OVERRUN) * sent.choices
+        if is_beyond_limit and payloads and not sent.has_tools:
+            return states_limit(payloads)  # the server has ignored the limit, or exempts reasoning from it
         # vLLM reports a cut tool call as complete. The count is a total, all of which may belong to one choice.
         if usage.completion >= sent.max_output * (1 if sent.has_tools else sent.choices):
             return True

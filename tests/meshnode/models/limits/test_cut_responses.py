@@ -50,6 +50,16 @@ def test_a_response_that_has_used_its_whole_limit_is_cut_whatever_it_states(choi
     assert is_cut_short(sent, [{"choices": [{"finish_reason": "stop"}]}], Usage(10, tokens)) == is_cut
 
 
+def test_a_complete_response_from_a_server_that_ignores_the_limit_is_not_cut():
+    complete = [{"status": "completed"}]
+    assert not is_cut_short(SENT, complete, Usage(10, 140))
+    assert is_cut_short(SENT, complete, Usage(10, 101))
+    assert is_cut_short(SENT, complete, Usage(10, 140, estimated=True))
+    assert is_cut_short(SENT, CUTS[:1], Usage(10, 140))
+    assert is_cut_short(SENT, [], Usage(10, 140))
+    assert is_cut_short(RequestProfile(10, max_output=100, has_tools=True), complete, Usage(10, 140))
+
+
 NAMES = st.sampled_from(["choices", "delta", "response", "finish_reason", "reason"])
 VALUES = st.recursive(st.none() | st.integers() | NAMES, lambda inner: st.lists(inner) | st.dictionaries(NAMES, inner))
 
