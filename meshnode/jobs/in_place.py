@@ -102,6 +102,7 @@ class InPlaceExecution(Execution):
             variables = self._variables(gateway) | {EVALUATIONS_VARIABLE: str(private / "evaluations.jsonl")}
             ports = [int(gateway.server.address.rpartition(":")[2])]
             if self._proxy is not None:
+                self._proxy.client_remedy = self._client_remedy
                 variables |= await stack.enter_async_context(self._proxy.serve(ports[0], private, shell.variables))
                 ports.append(self._proxy.port)
             processes = partial(psutil.Process().children, recursive=True)
@@ -124,8 +125,9 @@ class InPlaceExecution(Execution):
         is_explained = self._command.is_interrupted or ending.code in (126, 127)
         if self._proxy is not None and not (is_seen or is_explained):
             self._proxy.check_trust()
+            is_explained = self._proxy.was_refused or self._proxy.is_trusted  # the command does not ignore the proxy
         is_explained |= bool(self._spec.direct)
-        if not (is_seen or is_all_python or is_explained or (self._proxy and self._proxy.was_refused)):
+        if not (is_seen or is_all_python or is_explained):
             is_local = unseen.is_all_local or any(map(_LOCAL_URL.search, self._command.words))
             problem = "no model request was seen, so any that the command sent had no budget"
             self._warn_with_remedy(problem, may_be_vendor=not is_local)
@@ -153,9 +155,17 @@ class InPlaceExecution(Execution):
                     "budget; export its URL as OPENAI_BASE_URL if the program reads that"
                 )
 
+    def _client_remedy(self) -> str | None:
+        """Return the advice for BAML, which cannot trust the proxy's certificate, if the command has loaded it."""
+        if self._gateway is None:
+            return None
+        self._gateway.notes.update()
+        return _SET_BAML_URL if self._gateway.notes.baml_processes else None
+
     def _warn_with_remedy(self, problem: str, *, may_be_vendor: bool) -> None:
-        if self._gateway is not None and self._gateway.notes.baml_processes:  # it refuses the proxy's certificate
-            self._warn_once(f"{problem}; {_SET_BAML_URL}")
+        remedy = self._client_remedy()
+        if remedy is not None:
+            self._warn_once(f"{problem}; {remedy}")
         elif not may_be_vendor:  # the proxy opens only the vendors' connections
             self._warn_once(f"{problem}; {_USE_GATEWAY}")
         elif self._proxy is not None:

@@ -65,3 +65,20 @@ def test_baml_is_reported_even_if_no_connection_was_sampled(user):
     (user.folder / "baml_py.py").touch()
     errors = user.run("meshnode exec --budget-usd 1 -- python -c 'import baml_py'").stderr
     assert ("exec.md#baml" in errors, "--proxy" in errors) == (True, False), errors
+
+
+@pytest.mark.slow
+def test_baml_is_not_told_to_trust_the_proxy(user):
+    (user.folder / "baml_py.py").touch()
+    user.script("del os.environ['SSL_CERT_FILE']; ask('one')")
+    command = """python -c 'import baml_py, os; os.system("python -I script.py 2>/dev/null")'"""
+    errors = user.run(f"meshnode exec --proxy --budget-usd 1 -- {command}").stderr
+    [refusal] = [line for line in errors.splitlines() if "refused the proxy's certificate" in line]
+    assert ("exec.md#baml" in refusal, "SSL_CERT_FILE" in refusal) == (True, False), errors
+
+
+@pytest.mark.slow
+def test_listing_models_through_the_proxy_causes_no_warning(user):
+    user.script("urllib.request.urlopen('https://api.openai.com/v1/models')")
+    done = user.run("meshnode exec --proxy --budget-usd 1 -- python -I script.py")
+    assert (done.returncode, "warning" in done.stderr) == (0, False), done.stderr

@@ -55,6 +55,8 @@ class VendorProxy:
 
     origins: the server that each of its connections to the gateway stands for, by the connection's own address.
     tunneled: the other hosts to which the command has connected. was_refused: by a client, for its certificate.
+    is_trusted: a client has accepted it, and sent a request. client_remedy: returns the advice after a refusal, if the
+    client is known to need its own.
     """
 
     def __init__(self, direct: Collection[str], warn: Callable[[str], None]) -> None:
@@ -62,10 +64,11 @@ class VendorProxy:
         self.origins: dict[tuple[str, int], str] = {}
         self.tunneled: set[str] = set()
         self.port = 0
+        self.client_remedy: Callable[[], str | None] = lambda: None
         self._warn = warn
         self._authority, self._tls = create_authority(VENDOR_HOSTS)
         self._tasks: set[asyncio.Task[None]] = set()
-        self.was_refused = self._is_trusted = False
+        self.was_refused = self.is_trusted = False
         self._last_host = ""  # for which a handshake has succeeded
 
     @asynccontextmanager
@@ -116,25 +119,26 @@ class VendorProxy:
             await client.writer.start_tls(self._tls, ssl_handshake_timeout=JOB_IDLE_TIMEOUT_S)
         except OSError as error:
             # Node sends no alert, and only disconnects. But so does a client that no longer needs the connection.
-            if not self.was_refused and (isinstance(error, ssl.SSLError) or not self._is_trusted):
+            if not self.was_refused and (isinstance(error, ssl.SSLError) or not self.is_trusted):
                 self._report_refusal(host)
             return
         self._last_host = host
         if start := await client.reader.read(CHUNK_BYTES):
-            self._is_trusted = True
+            self.is_trusted = True
             await self._pass_to_gateway(client, f"https://{host}", start)
 
     def check_trust(self) -> None:
         """Report a refusal if the command has connected, but sent nothing. wget verifies only after the handshake."""
-        if self._last_host and not (self._is_trusted or self.was_refused):
+        if self._last_host and not (self.is_trusted or self.was_refused):
             self._report_refusal(self._last_host)
 
     def _report_refusal(self, host: str) -> None:
         self.was_refused = True
-        self._warn(
-            f"a client refused the proxy's certificate for {host}; make it trust the file in the command's "
-            f"$SSL_CERT_FILE, or use --no-proxy and export its base URL, or exempt it with --direct {host}"
+        remedy = self.client_remedy() or (
+            "make it trust the file in the command's $SSL_CERT_FILE, or use --no-proxy and export its base URL, or "
+            f"exempt it with --direct {host}"
         )
+        self._warn(f"a client refused the proxy's certificate for {host}; {remedy}")
 
     async def _pass_to_gateway(self, client: Stream, origin: str, start: bytes) -> None:
         gateway = Stream(*await asyncio.open_connection("127.0.0.1", self._gateway_port))
