@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
@@ -28,6 +29,7 @@ from meshnode.errors import MeshError
 
 FIRST_DEMOS = 3  # listed after a selection; `demos show` lists all
 MAX_DEMO_CHARS = 400  # in the table; --json and the file have whole demos
+_VARYING_WORD = re.compile(r"\S*\d\S*")  # such as a countdown or a request ID
 
 
 @contextmanager
@@ -37,6 +39,7 @@ def round_view(program: str) -> Iterator[Callable[[dict[str, Any]], None]]:
 
     is_terminal = sys.stderr.isatty()
     before = ""
+    shown_reasons = {""}
 
     def show(progress: dict[str, Any]) -> None:
         nonlocal before
@@ -47,9 +50,11 @@ def round_view(program: str) -> Iterator[Callable[[dict[str, Any]], None]]:
         current = RoundProgress(**progress["round"])
         quarter = 4 * current.scored // max(1, current.candidates) if current.phase == "commitments" else 0
         stage = f"{current.phase} {bool(current.reason)} {quarter}"
+        reason = _VARYING_WORD.sub("", current.reason)
         if is_terminal:
             sys.stderr.write(f"\r\x1b[K{visible(f'{program}: {describe(current)}')}")
-        elif stage != before:
+        elif stage != before or reason not in shown_reasons:
+            shown_reasons.add(reason)
             print_status(f"{program}: {describe(current)}")
         sys.stderr.flush()
         before = stage

@@ -31,7 +31,8 @@ class RoundProgress(Event, array_like=True, frozen=True, kw_only=True):
     spoken: the validators that completed the phase; during voting, the most votes seen for one value.
     best: the best score so far; None before scores are revealed.
     result, certificate: hex SHA-256 digests of the demos and the certificate; empty before a decision.
-    estimated_runs: in phase "invited", the program runs that the selection will take on all nodes together.
+    estimated_runs: in phase "invited", the program runs that the selection will take on all nodes together; 0 in a
+    report of a wait before any invitation.
     reason: why the round ended without a decision, or what it is waiting for.
     """
 
@@ -100,6 +101,8 @@ def describe(progress: RoundProgress) -> str:
     of = f"{progress.spoken}/{progress.validators}"
     note = progress.reason and f"; {progress.reason}"
     match progress.phase:
+        case "invited" if not (progress.spoken or progress.estimated_runs):
+            return f"running the program{note}"
         case "invited":
             return f"inviting validators: {progress.spoken} responded{note}"
         case "candidates":

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from meshnode.core.serialization import pack, unpack
 from meshnode.core.text.json_text import to_common_json
-from meshnode.evaluation.batched import UnsavedJournal
+from meshnode.evaluation.batched import BatchedEvaluation, UnsavedJournal
 from meshnode.evaluation.coordinator import Evaluation, Settings
 from meshnode.evaluation.journal import Written
 from meshnode.evaluation.outage_handler import GoodExamples
@@ -60,6 +60,7 @@ class RoundEvaluations:
 
     rows, takers: see `Memory`. waiting: why the unfinished ones are slow. on_row: called when one has finished.
     last_zero: the latest example that has scored 0, and its prediction. is_overdue: the first run takes very long.
+    on_waiting: receives each new value of `waiting`.
     """
 
     def __init__(self, mesh: Mesh, spec: RoundSpec, distributed: Distributed = False) -> None:
@@ -70,6 +71,7 @@ class RoundEvaluations:
         self.takers: dict[bytes, str] = {}
         self.on_row: Callable[[], None] = lambda: None
         self.waiting = ""
+        self.on_waiting: Callable[[str], None] = lambda _reason: None
         self.is_overdue = False
         self._durations_s: deque[float] = deque(maxlen=TIMED_RUNS)
         self.last_zero: tuple[Mapping[str, Any], Any] = {}, None
@@ -154,5 +156,15 @@ class RoundEvaluations:
 
         return Batch(mesh, spec.program, examples, settings, on_progress=self._note, run=Journal())
 
-    def _note(self, progress: Progress) -> None:
-        self.waiting = progress.waiting or ""
+    def watch(self, *evaluations: BatchedEvaluation) -> None:
+        """Take `waiting` from these evaluations."""
+        for evaluation in evaluations:
+            evaluation.on_change.append(
+                lambda: self._note(*(progress for one in evaluations for progress in one.running.values()))
+            )
+
+    def _note(self, *running: Progress) -> None:
+        waiting = next((one.waiting for one in running if one.waiting), "")
+        if waiting != self.waiting:
+            self.waiting = waiting
+            self.on_waiting(waiting)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
@@ -69,9 +69,11 @@ async def fitted(
     train: Sequence[Mapping[str, Any]],
     run: OpenRun | None,
     until: float,
+    on_waiting: Callable[[str], None],
 ) -> RoundSpec:
     """Return the specification with as many examples and runs as are affordable. until: ends the pricing.
 
+    on_waiting: receives the reason why the pricing waits.
     Raises BudgetUsedUp if even the smallest selection is not. A job only warns, since its script could not pause.
     """
     if spec.examples <= MIN_SAMPLE:
@@ -91,6 +93,8 @@ async def fitted(
         settings = replace(evaluations.settings, state=evaluations.state({"demos": drawn[-k:]}), cache=False)
         settings = replace(settings, wait_out_outages=offering > 0)  # or it would wait for a mistyped program
         priced = BatchedEvaluation(mesh, spec.program, drawn[:PRICED_EXAMPLES], settings)
+        evaluations.on_waiting = on_waiting
+        evaluations.watch(priced)
         with suppress(AppError):  # the round reports it
             await finishes(priced.run(range(len(priced.examples))), until)
         job.add_priced(priced)

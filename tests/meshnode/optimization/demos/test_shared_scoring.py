@@ -9,7 +9,7 @@ from collections import Counter
 
 import pytest
 
-from meshnode.errors import BudgetUsedUp, InvalidInput, RemoteError
+from meshnode.errors import BudgetUsedUp, InvalidInput, RemoteError, Unreachable
 from meshnode.evaluation.scheduler.messages import RunTask, TaskError, TaskReply
 from meshnode.optimization.demos.estimate import estimated_runs
 from meshnode.optimization.demos.scoring_runs import Run
@@ -120,6 +120,25 @@ def test_an_outage_is_waited_out_whatever_its_error(nodes, kind):
         mesh.serve(RunTask, work)
     assert world.select().digest == World(nodes).select().digest
     assert world.seconds > 90
+
+
+@pytest.mark.parametrize(("nodes", "phase"), [(2, ""), (1, "local"), (2, "decided")], ids=["pricing", "local", "test"])
+def test_an_outage_outside_a_round_is_reported(nodes, phase):
+    world = World(nodes)
+    began = []
+
+    async def work(task, caller):
+        if not began and world.phase == phase and (not phase or world.scoring_runs.total() > 10):
+            began.append(world.loop.time())
+        if began and world.loop.time() < began[0] + 30:
+            return TaskReply(error=TaskError("Unreachable", "the model server is down", code=Unreachable.code))
+        return await world.work(task, caller)
+
+    for mesh in world.meshes:
+        mesh.serve(RunTask, work)
+    chosen = world.select(examples(60), budget_usd=1)
+    assert any("the model server is down" in one.reason for one in world.reports)
+    assert "is down" not in world.reports[-1].reason + chosen.reason
 
 
 @pytest.mark.parametrize("nodes", [1, 3, 4])

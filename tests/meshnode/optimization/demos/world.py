@@ -62,6 +62,7 @@ class World:
         self.scoring_runs = Counter()
         self.on_run = lambda: None
         self.phase = ""
+        self.reports = []
         self.began = {}  # the time of each phase
         self.seconds = 0.0
         self.busy_s = 0.0
@@ -95,6 +96,7 @@ class World:
 
         def report(progress):
             self.phase = progress.phase
+            self.reports.append(progress)
             self.began.setdefault(progress.phase, self.loop.time())
 
         async def select():
