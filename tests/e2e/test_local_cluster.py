@@ -182,7 +182,9 @@ def test_a_provider_brings_a_mesh_key_and_is_remembered_until_down(laptop):
     assert laptop.json("keys list")[0]["key"] in laptop("status").stdout
     assert laptop("vars get shared").stdout == "1\n"
 
-    laptop("cluster down")
+    removal = laptop("cluster down").stderr
+    assert "deleted" in removal
+    assert "is kept" not in removal, "--data-dir came too late for this node"
     assert [file for file in laptop.home.rglob("*") if file.is_file() and b"made-up-secret" in file.read_bytes()] == []
 
 

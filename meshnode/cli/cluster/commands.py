@@ -135,10 +135,19 @@ def down(in_docker: bool, project: str, as_json: bool) -> None:
     print_status(f"stopped {', '.join(stopped)}" if stopped else "no cluster nodes were running")
     if forced:
         print_status(f"killed because they did not stop in time: {', '.join(forced)}")
-    if record.get("kept"):
-        print_status(f"the state in {record['kept']} is kept; to use it again, give --data-dir to `cluster up`")
-    elif record.get("scratch"):
-        print_status("deleted the cluster's variables, limits and keys; its runs are still in `meshnode runs list`")
+    _report_state(record)
+
+
+def _report_state(record: dict[str, Any]) -> None:
+    """Say what `down` has kept and deleted. Nodes that are older than a --data-dir had their state elsewhere."""
+    directories = {node["name"]: Path(node["data_dir"]) for node in record.get("nodes", ()) if "data_dir" in node}
+    for kept in sorted({directory.parent for directory in directories.values() if directory.exists()}):
+        print_status(f"the state in {kept} is kept; to use it again, give --data-dir to `cluster up`")
+    deleted = [name for name, directory in directories.items() if not directory.exists()]
+    if deleted:
+        print_status(
+            f"deleted the variables, limits and keys of {', '.join(deleted)}; runs are still in `meshnode runs list`"
+        )
 
 
 @cluster.command()
