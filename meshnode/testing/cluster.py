@@ -17,7 +17,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Self
 
 import meshnode
-from meshnode.cluster.security.keyfile import KeyFile, make_key, save_keys
+from meshnode.cluster.security.keyfile import create_key_file
 from meshnode.core.host.atomic_files import write_atomic
 from meshnode.core.host.detached_process import wait_until
 from meshnode.core.host.inherited_settings import MESH_WIDE_SETTINGS
@@ -82,7 +82,7 @@ class Cluster:
             project = DockerProject(f"meshnode-{secrets.token_hex(4)}")
             self._stack.callback(Reaper(str(self._directory), project.label if self._image else "").close)
             self._stack.callback(shutil.rmtree, self._directory, ignore_errors=True)
-            save_keys(self._directory / KEY_FILE, KeyFile((make_key(),)), new=True)
+            create_key_file(self._directory / KEY_FILE)
             write_atomic(self._directory / TOKEN_FILE, self._token.encode())
             self._hosts = self._make_hosts(project)
             self._stack.callback(self._hosts.close)

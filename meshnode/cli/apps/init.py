@@ -48,7 +48,7 @@ def init(directory: Path, as_json: bool) -> None:
 
     Its README lists the commands to run it. Existing files are not overwritten.
     """
-    from meshnode.cluster.security.keyfile import KeyFile, make_key, save_keys
+    from meshnode.cluster.security.keyfile import create_key_file
     from meshnode.core.host.atomic_files import write_atomic
 
     files = {"app.py": APP, "dev.jsonl": "".join(map(_example, SUMS)), "README.md": README}
@@ -66,7 +66,7 @@ def init(directory: Path, as_json: bool) -> None:
     except OSError as error:
         raise MeshError(f"{directory}: {error.strerror}") from None
     if not os.path.lexists(directory / "mesh.key"):  # without a key, any Unix user could join on loopback
-        save_keys(directory / "mesh.key", KeyFile((make_key(),)), new=True)
+        create_key_file(directory / "mesh.key")
         written.append("mesh.key")
     if as_json:
         print_json({"directory": str(directory), "files": written})

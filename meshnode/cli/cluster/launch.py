@@ -14,7 +14,7 @@ from meshnode.cli.cluster.record import ClusterRecord, Process, locked_record
 from meshnode.cli.cluster.setup import KEY_FILE, Setup
 from meshnode.cli.common.output import print_status
 from meshnode.cli.common.warning_output import print_warning
-from meshnode.cluster.security.keyfile import KeyFile, make_key, save_keys
+from meshnode.cluster.security.keyfile import create_key_file
 from meshnode.core.host.detached_process import wait_until
 from meshnode.core.host.node_client import get_json
 from meshnode.core.host.node_registry import running
@@ -105,7 +105,7 @@ def _update_setup(record: ClusterRecord, flags: Flags, ports: ExitStack) -> Setu
         return before
     own_key = record.directory / KEY_FILE
     if setup.key_file == str(own_key) and not own_key.exists():
-        save_keys(own_key, KeyFile((make_key(),)), new=True)
+        create_key_file(own_key)
     if alive and setup != before:
         note = "" if before.key_file else "; they get a mesh key, so other members must join again"
         print_status(f"restarting the nodes with their data and the new setup{note}")

@@ -1,4 +1,4 @@
-"""What all nodes of a local cluster offer. It is remembered until `cluster down`, so any shell can restart them."""
+"""The settings that all nodes of a local cluster share. They are stored until `cluster down`, for restarts."""
 
 from __future__ import annotations
 

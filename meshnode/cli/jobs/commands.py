@@ -30,7 +30,7 @@ from meshnode.cli.jobs.sweeps import print_member_warnings, print_sweep, wait_fo
 from meshnode.cli.runs.detached import notify_option, print_run_status
 from meshnode.cli.runs.lookup import NotOneRun, resolve
 from meshnode.cli.setup.node_log import print_node_log
-from meshnode.core.host.node_registry import cluster_record
+from meshnode.core.host.node_registry import cluster_node_names
 from meshnode.core.text.counts import counted
 from meshnode.errors import AppError, InvalidInput, MeshError
 from meshnode.recovery import Reason
@@ -191,7 +191,7 @@ def logs(run: str | None, follow: bool, node: MeshConnection) -> None:
         try:
             print_local_log(run, node)  # a job that ran with --here
         except MeshError as local:
-            if any(one["name"] == run for one in cluster_record().get("nodes", ())):
+            if run in cluster_node_names():
                 raise InvalidInput(f"{run} is a node, not a run; for its log: meshnode cluster logs {run}") from None
             raise (local if local.reason == Reason.NO_COPY else error) from None
 

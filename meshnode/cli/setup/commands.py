@@ -6,7 +6,6 @@ import os
 import time
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, replace
-from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
@@ -128,7 +127,9 @@ def _start(launch: _Launch, before: SavedMesh | None, *, as_json: bool, is_joini
         saved.save()
     try:
         if not saved.key_file.exists():
-            _create_key(saved.key_file)
+            from meshnode.cluster.security.keyfile import create_key_file
+
+            create_key_file(saved.key_file)
         node = launch.start()
     except MeshError as error:
         if saved == before or node_pid(saved) is not None:
@@ -350,12 +351,6 @@ def _load() -> SavedMesh | None:
     if complete != saved:
         complete.save()
     return complete
-
-
-def _create_key(path: Path) -> None:
-    from meshnode.cluster.security.keyfile import KeyFile, make_key, save_keys
-
-    save_keys(path, KeyFile((make_key(),)), new=True)
 
 
 def _with_port(address: str, default: str) -> str:

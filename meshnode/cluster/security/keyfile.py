@@ -142,6 +142,11 @@ def _no_key_file(where: str, line: int) -> ConfigError:
     return ConfigError(f"{where}, line {line}: invalid in a mesh key file ({HEAD}); copy the file again")
 
 
+def create_key_file(path: Path) -> None:
+    """Write a file with one new key, unless the path is taken. Raises the errors of `save_keys`."""
+    save_keys(path, KeyFile((make_key(),)), new=True)
+
+
 def save_keys(path: Path, content: KeyFile, *, new: bool = False) -> None:
     """Atomically write a key file with mode 0600. With `new`, never overwrite an existing file."""
     write_secret(path, format_keys(content), new=new)

@@ -1,4 +1,4 @@
-"""What other commands and scripts know of the nodes of `meshnode cluster up`, so that none misses them silently."""
+"""Finds the running nodes of `meshnode cluster up`, and formats the warnings for code that uses another mesh."""
 
 from __future__ import annotations
 

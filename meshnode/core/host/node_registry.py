@@ -126,9 +126,9 @@ def find(wanted: str | None) -> LocalNode:
     Credentials for a remote node come from MESHNODE_TOKEN_FILE and MESHNODE_MODEL_KEY_FILE. Raises MeshError unless
     exactly one node matches.
     """
-    nodes = running()
+    nodes = my_nodes() if wanted is None else running()
     if wanted is None:
-        matches = my_nodes()
+        matches = nodes
     elif ":" in wanted:
         return _at_address(wanted, nodes)
     else:
@@ -143,7 +143,7 @@ def find(wanted: str | None) -> LocalNode:
         if hosts := _other_hosts():
             why += f"; nodes were also started on {', '.join(hosts)}, which only commands there can use"
         raise MeshError(why if wanted is None else f"no node named {wanted!r}: {why}", reason=Reason.NO_LOCAL_NODE)
-    if any(node["name"] == wanted for node in cluster_record().get("nodes", ())):
+    if wanted in cluster_node_names():
         raise MeshError(f"{wanted} is not running; `meshnode cluster up` starts it again")
     suggestion = did_you_mean(str(wanted), filter(None, (node.name for node in nodes)), end=" ")
     raise MeshError(f"no node named {wanted!r} is running here; {suggestion}running nodes: {listed}")
@@ -209,9 +209,14 @@ def cluster_record() -> dict[str, Any]:
         return {}
 
 
+def cluster_node_names() -> list[str]:
+    """Return the names of the local cluster's nodes, including dead ones."""
+    return [node["name"] for node in cluster_record().get("nodes", ())]
+
+
 def has_cluster() -> bool:
     """Return whether a local cluster is up, even if its nodes have died."""
-    return bool(cluster_record().get("nodes"))
+    return bool(cluster_node_names())
 
 
 def _runtime_path() -> Path:

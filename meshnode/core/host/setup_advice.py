@@ -12,7 +12,7 @@ from contextlib import suppress
 from typing import Literal
 
 from meshnode.core.host.local_cluster import cluster_apart_from, is_cluster_node, running_cluster_nodes
-from meshnode.core.host.node_registry import cluster_record, my_nodes
+from meshnode.core.host.node_registry import cluster_node_names, my_nodes
 from meshnode.core.host.saved_mesh import load_saved_mesh
 from meshnode.core.text.section_names import model_section
 from meshnode.errors import ConfigError
@@ -68,7 +68,7 @@ def restart(subject: Subject = "the node") -> str:
 
 def restart_dead_nodes() -> str:
     """Return how to restart the local cluster's dead nodes, or an empty string if it has none."""
-    has_dead = len(running_cluster_nodes()) < len(cluster_record().get("nodes", ()))
+    has_dead = len(running_cluster_nodes()) < len(cluster_node_names())
     return "`meshnode cluster up` restarts the local cluster's dead nodes" if has_dead else ""
 
 
