@@ -31,6 +31,7 @@ import msgspec
 
 from channels.transport import ChannelName
 from meshnode.cluster.membership.release_info import user_tags
+from meshnode.core.node_names import MAX_NODE_NAME_CHARS
 from meshnode.errors import TooLarge
 from meshnode.mesh import Request, Role
 
@@ -43,7 +44,7 @@ METADATA_BYTES = 512  # tags and programs of one member, encoded
 RECORD_BYTES = 1100  # a whole record: it must fit one datagram
 
 NodeId: TypeAlias = Annotated[str, msgspec.Meta(min_length=1, max_length=64)]
-Name: TypeAlias = Annotated[str, msgspec.Meta(min_length=1, max_length=64)]
+Name: TypeAlias = Annotated[str, msgspec.Meta(min_length=1, max_length=MAX_NODE_NAME_CHARS)]
 Address: TypeAlias = Annotated[str, msgspec.Meta(min_length=3, max_length=300)]
 Count: TypeAlias = Annotated[int, msgspec.Meta(ge=0)]
 

@@ -31,6 +31,7 @@ from meshnode.core.config.parsing import normalize_setting
 from meshnode.core.config.sources import SourcedValue, find_file, read_environment, read_file, unknown_setting_message
 from meshnode.core.config.state_url import read_url
 from meshnode.core.config.vendors import VENDORS
+from meshnode.core.node_names import MAX_NODE_NAME_CHARS
 from meshnode.core.text.redaction import HIDDEN, hide_secrets
 from meshnode.core.text.suggestions import did_you_mean
 from meshnode.errors import ConfigError
@@ -55,7 +56,7 @@ class Config(BaseSettings):
     model_config = SettingsConfigDict(extra="forbid", frozen=True)
 
     name: Annotated[str | None, Flag("NAME"), Unset("the host's name and an id")] = Field(
-        None, min_length=1, max_length=64, description="The node's unique name."
+        None, min_length=1, max_length=MAX_NODE_NAME_CHARS, description="The node's unique name."
     )
     seeds: Annotated[tuple[str, ...], Flag("HOST:PORT", "--seed")] = Field(
         (),

@@ -22,6 +22,7 @@ from meshnode.core.config.secrets import secret_values
 from meshnode.core.host import failed_writes
 from meshnode.core.logs import get_logger, log_as_a_library, log_context, register_node_context
 from meshnode.core.node_identity import Identity, load_identity
+from meshnode.core.node_names import default_name
 from meshnode.core.runtime.lifetime import Lifetime
 from meshnode.core.runtime.streams import Stream
 from meshnode.core.text.redaction import register_secret
@@ -75,7 +76,8 @@ class CoreNode:
         log_as_a_library()
         self.config = Config() if config is None else config
         self.identity = identity or load_identity(self.config.data_dir)
-        self.name = self.config.name or f"{os.uname().nodename.split('.')[0]}-{self.identity.node_id[:4]}"
+        is_persistent = identity is not None or self.config.data_dir is not None
+        self.name = self.config.name or default_name(self.identity.node_id, is_persistent=is_persistent)
         register_secret(*secret_values(self.config.model_dump(mode="json")))
         self.directory = MemberDirectory()
         self.former_mesh = FormerMesh()
