@@ -29,6 +29,7 @@ from meshnode.storage.copies import Delta
 from meshnode.storage.runs import Run
 from tests.meshnode.models.stub import RecordedRequest, Stub, Write, chat_handler, whole
 from tests.meshnode.nodes import Nodes
+from tests.support.waiting import until
 
 RUN = "run-1"
 STARTUP = Path(jobs.__file__).parent / "startup"
@@ -106,6 +107,8 @@ async def job(nodes: Nodes, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> 
     async with Stub(sample) as server, Stub(whole(403, b"")) as proxy:
         model = {"base": server.base, "price_input": 1000, "price_output": 1000}
         node = await nodes.start("a", models={"small": model, "unpriced": {"base": server.base}})
+        # A request that precedes the first election could meet an outage that its test did not cause.
+        await until(lambda: node.variables.freshness == "current", "the first election")
         node.models._dispatcher.retry_policy = ModelRetryPolicy(attempts=1, outage_s=0.01, total_s=0.01)
         yield Job(node, server, proxy, store, tmp_path)
     await store.close()
