@@ -143,9 +143,13 @@ class OutageDetector:
     @property
     def reason(self) -> str | None:
         """The wait reason for progress reports."""
+        # Before any success, a rejected key needs no investigation to be worth showing.
+        suspected = self._last_error if self._attempts and not (self._successes or self.good) else None
+        cause = self._cause or suspected
+        if cause is not None and category_of_name(cause.code or cause.type) is Category.ACCESS:
+            return f"waiting for a working API key: {summarize(cause)}"
         if self._cause is not None:
-            is_rejected = category_of_name(self._cause.code or self._cause.type) is Category.ACCESS
-            return f"waiting {'for a working API key' if is_rejected else 'out an outage'}: {summarize(self._cause)}"
+            return f"waiting out an outage: {summarize(self._cause)}"
         if self._procedure is not None and self._held and self._last_error is not None:
             return f"checking for an outage: {summarize(self._last_error)}"
         return None

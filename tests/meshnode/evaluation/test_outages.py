@@ -10,6 +10,7 @@ from meshnode.errors import MeshTimeout, Overloaded, RemoteError, UnknownMethod
 from meshnode.evaluation import outages
 from meshnode.evaluation.coordinator import evaluate
 from meshnode.evaluation.failures import is_infrastructure_failure
+from meshnode.evaluation.outages import OutageDetector
 from meshnode.models.routing.advertisements import no_such_model
 from meshnode.programs.tasks.result import TaskError
 from tests.meshnode.evaluation.mesh import Node, as_mesh, double, examples, mesh_of, rows
@@ -40,6 +41,16 @@ def unavailable_for(numbers):
 )
 def test_classification(error, expected):
     assert is_infrastructure_failure(TaskError.from_exception(error)) is expected
+
+
+def test_a_rejected_key_is_shown_from_the_first_failure_to_the_first_success():
+    detector = OutageDetector(waits=True)
+    detector.add(0)
+    detector.add(1)
+    detector.failed(0, TaskError.from_exception(RemoteError("bad key", code="http_401")), "program", 0.0)
+    assert detector.reason.startswith("waiting for a working API key")
+    detector.succeeded(1)
+    assert detector.reason is None
 
 
 def test_rows_without_a_code_or_traceback():
