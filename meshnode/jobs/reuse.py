@@ -14,7 +14,7 @@ from meshnode.jobs.parts import KIND
 from meshnode.jobs.reader import JobReader
 from meshnode.jobs.replay.replaced_servers import ReplacedServers
 from meshnode.jobs.replay.rows import RowCodec
-from meshnode.jobs.replay.same_servers import base_of, is_served_at, own_base, upstreams_in_mesh
+from meshnode.jobs.replay.same_servers import STAND_IN, base_of, is_served_at, is_stand_in, own_base, upstreams_in_mesh
 from meshnode.models.routing.advertisements import fingerprint
 from meshnode.models.service import Models
 from meshnode.storage.runs import LAST, NAME, Finished, Run, Runs, all_runs, user_in
@@ -83,6 +83,8 @@ async def _change(
 ) -> str:
     """Return how a model's server has changed. before, now: its base URLs, which are empty for the usual server."""
     before, now = [base if base and not await is_served_at(models, model, base) else "" for base in (before, now)]
+    if STAND_IN in upstreams:
+        return "" if not now and await is_stand_in(models, model) else f"came from {STAND_IN}"
     is_named_by_script = before and fingerprint(before).hex() not in exported
     if before == now == "" and (current := await upstreams_in_mesh(models, model)) and not current >= {*upstreams}:
         return f"came from {' or '.join(upstreams)}, but that name now means {' or '.join(sorted(current))}"

@@ -11,6 +11,7 @@ import click
 from meshnode.cli.common.options import json_option
 from meshnode.cli.common.output import print_json, print_status, print_table
 from meshnode.cli.connection.http_client import get
+from meshnode.core.host.local_cluster import cluster_stand_in
 from meshnode.core.host.node_registry import cluster_record
 from meshnode.core.host.saved_mesh import load_saved_mesh
 from meshnode.core.text.counts import counted
@@ -171,6 +172,8 @@ def status(in_docker: bool, project: str, as_json: bool) -> None:
     dead = [node["name"] for node in nodes if node["state"] != "running"]
     if not in_docker and has_stand_in_died():
         dead.append("the stand-in model")
+    elif not (in_docker or as_json) and cluster_stand_in():
+        print_status("the stand-in model responds in place of OpenAI")
     if dead:
         flags = f"{' --docker' if in_docker else ''}{_flag('project', project, 'meshnode')}"
         print_status(f"to start {', '.join(dead)} again: meshnode cluster up -n {len(nodes)}{flags}")

@@ -21,7 +21,7 @@ def prepare_for_stand_in(seeds: Collection[str], warn: Callable[[str], object]) 
     # DSPy caches by the model's name, so a later run with a real key would get these responses.
     os.environ["DSPY_CACHEDIR"] = os.path.join(record["scratch"], "dspy-cache")
     key = IMITATED.key_variable(os.environ)
-    if key is not None and IMITATED.base(os.environ) is None:
+    if key is not None:
         warn(
             f"the local cluster's stand-in responds in place of OpenAI; to use your {key}, add --no-mesh, or run "
             "`meshnode cluster up --provider openai`"

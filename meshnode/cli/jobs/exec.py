@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from meshnode.cli.cluster.stand_in import prepare_for_stand_in
+from meshnode.cli.cluster.stand_in import IMITATED, prepare_for_stand_in
 from meshnode.cli.common.options import budget_option, price_option
 from meshnode.cli.common.output import print_status
 from meshnode.cli.common.warning_output import print_warning
@@ -65,9 +65,11 @@ def exec_command(words: tuple[str, ...], proxy: bool | None, node: MeshConnectio
         from meshnode.cli.connection.temporary_node import run_on_temporary_node
         from meshnode.evaluation.spending import spent_on
         from meshnode.jobs.local_command import LocalCommand
+        from meshnode.jobs.replay.same_servers import own_base
 
     config = node.optional_mesh_config(use_local_nodes=True)
-    prepare_for_stand_in(config.seeds, partial(print_warning, lead=_LEAD))
+    if not own_base(IMITATED.wildcard, os.environ):  # a server that the shell names gets its requests itself
+        prepare_for_stand_in(config.seeds, partial(print_warning, lead=_LEAD))
     command, budget_usd = LocalCommand(words), options["budget_usd"]
     on_reuse, line_with_proxy = partial(print_reuse, lead=_LEAD), command_line(proxy=True)
 

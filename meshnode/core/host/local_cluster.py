@@ -19,6 +19,23 @@ def cluster_apart_from(mesh_id: str | None) -> dict[str, Any] | None:
     return next((node for node in running_cluster_nodes() if node["mesh_id"] != mesh_id), None)
 
 
+def cluster_data_dir(node_id: str | None) -> str | None:
+    """Return the data directory of the cluster's node with this id, if there is one."""
+    nodes = (node for node in cluster_record().get("nodes", ()) if node.get("ready"))
+    return next((node.get("data_dir") for node in nodes if node["ready"]["node_id"] == node_id), None)
+
+
+def stand_in_base(port: int) -> str:
+    """Return the base URL of the stand-in model at a port."""
+    return f"http://127.0.0.1:{port}/v1"
+
+
+def cluster_stand_in() -> str | None:
+    """Return the base URL of the cluster's stand-in model, if it has one."""
+    process = cluster_record().get("stand_in")
+    return stand_in_base(process["port"]) if process else None
+
+
 def is_cluster_node() -> bool:
     """Return whether this process is one of the cluster's nodes."""
     return any(node["pid"] == os.getpid() for node in running_cluster_nodes())

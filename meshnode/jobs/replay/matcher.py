@@ -17,7 +17,7 @@ from meshnode.jobs.replay.own_values import FILE_KIND, OwnValue
 from meshnode.jobs.replay.replaced_servers import ReplacedServers
 from meshnode.jobs.replay.request_keys import RequestKey
 from meshnode.jobs.replay.rows import RowCodec
-from meshnode.jobs.replay.same_servers import SameServers, base_of
+from meshnode.jobs.replay.same_servers import STAND_IN, SameServers, base_of
 from meshnode.models.request_types import Answer, Call
 from meshnode.storage.runs import Finished
 
@@ -132,6 +132,8 @@ class Matcher:
     async def origin_of(self, call: Call, response: Answer) -> tuple[list[str], Fingerprints]:
         """Return the upstream models and servers behind a new response. A group's endpoint names its member."""
         member = response.endpoint.partition("/")[2] or call.model
+        if await self._same_servers.is_stand_in(member):
+            return [STAND_IN], {}
         upstreams = sorted(await self._upstreams_of(member) or await self._upstreams_of(call.model))
         return upstreams, await self._replaced.to_record(member)
 
@@ -165,6 +167,8 @@ class Matcher:
 
     async def _change(self, model: str, upstreams: Sequence[str]) -> str:
         """Return how a model has changed since a response. While it is unavailable, it counts as unchanged."""
+        if STAND_IN in upstreams:
+            return "" if await self._same_servers.is_stand_in(model) else f"{STAND_IN} answered it"
         if upstreams and model not in self._upstreams:
             self._upstreams[model] = await self._upstreams_of(model)
         if not (current := self._upstreams.get(model)) or current.issuperset(upstreams):

@@ -8,12 +8,15 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Mapping
 
 from meshnode.core.config.vendors import VENDORS, may_be_offered, vendor_of
+from meshnode.core.host.local_cluster import cluster_stand_in
 from meshnode.jobs.replay.redirects import VENDOR_HOSTS
 from meshnode.jobs.replay.request_keys import RequestKey
 from meshnode.models.request_types import PATHS
 from meshnode.models.routing.advertisements import upstream_fingerprint
 from meshnode.models.service import Models
 
+#: The recorded upstream model of a response that a local cluster's stand-in sent under a vendor's name.
+STAND_IN = "the stand-in model"
 _ROUTES = sorted(PATHS.values(), key=len, reverse=True)  # "completions" also ends "chat/completions"
 
 
@@ -43,6 +46,12 @@ async def is_served_at(models: Models, model: str, base: str) -> bool:
     return bool(found) and found <= expected
 
 
+async def is_stand_in(models: Models, model: str) -> bool:
+    """Return whether a local cluster's stand-in responds for one of the mesh's models."""
+    base = cluster_stand_in()
+    return base is not None and await is_served_at(models, model.removeprefix("openai/"), base)
+
+
 class SameServers:
     """Finds the other servers under which a request's response may be recorded.
 
@@ -53,6 +62,7 @@ class SameServers:
         self._models = models
         self._base_with_own_key = base_with_own_key
         self._is_same: dict[tuple[str, str], bool] = {}
+        self._is_stand_in: dict[str, bool] = {}
 
     async def of(self, key: RequestKey, recorded: Collection[str]) -> list[str]:
         """recorded: the base URLs of recorded responses."""
@@ -61,6 +71,12 @@ class SameServers:
         if key.server:
             return [""] if "" in recorded and await self._serves(key.call.model, base_of(key.server)) else []
         return [f"{base}/{path}" for base in sorted(recorded) if base and await self._serves(key.call.model, base)]
+
+    async def is_stand_in(self, model: str) -> bool:
+        """Return whether the stand-in responds to this job's requests for a model."""
+        if model not in self._is_stand_in:
+            self._is_stand_in[model] = self._base_with_own_key(model) is None and await is_stand_in(self._models, model)
+        return self._is_stand_in[model]
 
     async def _serves(self, model: str, base: str) -> bool:
         if (own := self._base_with_own_key(model)) is not None:
