@@ -1,5 +1,6 @@
 """The cluster of `meshnode cluster up` is a whole mesh, which commands and scripts find alike."""
 
+import asyncio
 import json
 import os
 import signal
@@ -12,11 +13,13 @@ import pytest
 from meshnode.core.host.node_registry import process_start
 from meshnode.testing.processes import spawn_node, wait_ready
 from tests.meshnode.cli.command import CommandLine
+from tests.meshnode.models.stub import Stub, chat_handler, silence
 from tests.support.commands import COMMANDS
 from tests.support.ports import free_base
-from tests.support.waiting import wait_until
+from tests.support.waiting import until, wait_until
 
 ONE_NODE = "cluster up -n 1"
+HI = "messages=[{'role': 'user', 'content': 'hi'}]"
 APP = """\
 import meshnode
 app = meshnode.App()
@@ -170,6 +173,7 @@ def test_a_provider_brings_a_mesh_key_and_is_remembered_until_down(laptop):
     assert laptop.json("cluster status") == before
 
     laptop(f"{ONE_NODE} --stand-in")
+    assert "the stand-in model responds" in laptop("cluster status").stderr
     stand_in = laptop.record()["stand_in"]
     assert "OPENAI_API_KEY is not set" in laptop(f"{ONE_NODE} --provider openai", code=2).stderr
     vendor = {"OPENAI_API_KEY": "made-up-secret", "OPENAI_BASE_URL": f"http://127.0.0.1:{free_base()}/v1"}
@@ -210,10 +214,50 @@ def test_a_flag_that_fails_is_not_remembered(laptop):
 
 
 @pytest.mark.slow
-def test_the_stand_in_does_not_pass_for_the_vendor(laptop):
-    (laptop.home / "ask.py").write_text("import dspy\nprint(dspy.LM('openai/gpt-4o-mini')('hi'))")
+async def test_the_stand_in_does_not_pass_for_the_vendor(laptop):
+    def ask(flags, **variables):
+        return asyncio.to_thread(laptop, f"exec {flags} -- {sys.executable} ask.py", **variables)
+
+    (laptop.home / "ask.py").write_text("import dspy\nprint(dspy.LM('openai/gpt-4o-mini', model_type='chat')('hi'))")
     laptop(f"{ONE_NODE} --stand-in")
-    done = laptop(f"exec -- {sys.executable} ask.py", OPENAI_API_KEY="made-up")
+    done = await ask("--name first", OPENAI_API_KEY="made-up")
     assert "unknown" in done.stdout
     assert "stand-in responds in place of OpenAI" in done.stderr
     assert laptop.python("import dspy\nprint(len(dspy.cache.disk_cache))").stdout == "0\n"
+
+    async with Stub(chat_handler("real")) as server:
+        vendor = {"OPENAI_API_KEY": "made-up", "OPENAI_BASE_URL": server.base}
+        assert "real" in (await ask("", **vendor)).stdout
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("model", ["gpt-4o-mini", "openai/gpt-4o-mini"])
+async def test_the_stand_ins_responses_replay_only_in_its_place(laptop, model):
+    (laptop.home / "ask.py").write_text(f"import openai\nprint(openai.chat.completions.create(model={model!r}, {HI}))")
+    again = f"exec --reuse first -- {sys.executable} ask.py"
+    laptop(f"{ONE_NODE} --stand-in")
+    laptop(f"exec --name first -- {sys.executable} ask.py")
+    summary = laptop(again).stderr
+    assert "0 new responses" in summary
+    assert "warning" not in summary
+
+    async with Stub(chat_handler("real")) as server:
+        vendor = {"OPENAI_API_KEY": "made-up", "OPENAI_BASE_URL": server.base}
+        await asyncio.to_thread(laptop, f"{ONE_NODE} --provider openai", **vendor)
+        done = await asyncio.to_thread(laptop, again)
+    assert "content='real'" in done.stdout
+    assert "came from the stand-in model" in done.stderr
+
+
+@pytest.mark.slow
+async def test_down_ends_a_run_that_waits_for_its_model(laptop):
+    (laptop.home / "app.py").write_text(APP)
+    (laptop.home / "data.jsonl").write_text('{"question": "hi", "answer": "hi"}\n')
+    async with Stub(silence) as server:
+        vendor = {"OPENAI_API_KEY": "made-up", "OPENAI_BASE_URL": server.base}
+        await asyncio.to_thread(laptop, f"{ONE_NODE} --provider openai --app app:app", **vendor)
+        laptop("eval ask data.jsonl --metric exact --detach --name stuck")
+        waiting = asyncio.create_task(asyncio.to_thread(laptop, "runs wait stuck", code=1))
+        await until(lambda: any(one.body for one in server.asked), "the model request")
+        assert (await asyncio.to_thread(laptop.json, "cluster down"))["forced"] == []
+        assert "the local cluster was removed" in (await waiting).stderr

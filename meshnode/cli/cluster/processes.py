@@ -10,7 +10,8 @@ from meshnode.cli.cluster.record import Process, locked_record
 from meshnode.core.host.detached_process import wait_until
 from meshnode.testing.processes import is_alive, send_signal
 
-STOP_TIMEOUT_S = 15.0
+DRAIN_TIMEOUT_S = 5.0  # for nodes that offer a vendor's models
+STOP_TIMEOUT_S = DRAIN_TIMEOUT_S + 20.0  # without a quorum, each step of leaving takes its whole `leave_timeout_s`
 
 
 def down() -> tuple[list[str], list[str]]:

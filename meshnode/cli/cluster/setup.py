@@ -7,11 +7,13 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
+from meshnode.cli.cluster.processes import DRAIN_TIMEOUT_S
 from meshnode.cli.cluster.stand_in import IMITATED
 from meshnode.cli.node.options import load
 from meshnode.cli.setup.environment import apply_saved_variables, setup_variables
 from meshnode.core.config.models import settings_of
 from meshnode.core.config.vendors import VENDORS
+from meshnode.core.host.local_cluster import stand_in_base
 from meshnode.errors import ConfigError
 
 KEY_FILE = "cluster.key"
@@ -58,6 +60,8 @@ class Setup:
         if key_file is None and (config.accept_apps or any(api_keys) or (directory / KEY_FILE).exists()):
             key_file = directory / KEY_FILE
         variables = {name: value for name, value in setup_variables(config, os.environ).items() if name not in imitated}
+        if self.providers and config.model_fields_set.isdisjoint({"drain_timeout_s", "leave_timeout_s"}):
+            os.environ["MESHNODE_DRAIN_TIMEOUT_S"] = str(DRAIN_TIMEOUT_S)  # tasks may wait minutes for a model
         vendors = [VENDORS[name] for name in self.providers]
         names = [name for vendor in vendors for name in (*vendor.key_variables, *vendor.base_variables)]
         return replace(
@@ -80,5 +84,5 @@ class Setup:
     def _stand_in_variables(self) -> dict[str, str]:
         if self.stand_in_port is None:
             return {}
-        bases = dict.fromkeys(IMITATED.base_variables, f"http://127.0.0.1:{self.stand_in_port}/v1")
+        bases = dict.fromkeys(IMITATED.base_variables, stand_in_base(self.stand_in_port))
         return bases | dict.fromkeys(IMITATED.key_variables, "none")

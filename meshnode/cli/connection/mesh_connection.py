@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any
 from meshnode.cli.common.output import print_status
 from meshnode.cli.common.warning_output import print_warning
 from meshnode.core.host import join_settings
-from meshnode.core.host.local_cluster import cluster_apart_from
+from meshnode.core.host.local_cluster import cluster_apart_from, cluster_data_dir
 from meshnode.core.host.node_registry import (
     LocalNode,
     are_one_mesh,
@@ -52,6 +52,7 @@ class MeshConnection:
     app: str | None = None
     no_mesh: bool = False
     _client: LocalNode | MeshError | None = field(default=None, init=False)
+    _cluster_data_dir: str | None = field(default=None, init=False)
     _stack: ExitStack = field(default_factory=ExitStack, init=False)
 
     def close(self) -> None:
@@ -72,6 +73,11 @@ class MeshConnection:
     def is_in_process(self) -> bool:
         """Whether evaluations are coordinated by a node in this process instead of a running one."""
         return self.app is not None or self.is_temporary
+
+    @property
+    def is_cluster_removed(self) -> bool:
+        """Whether this command has used a local cluster whose state is now deleted."""
+        return self._cluster_data_dir is not None and not os.path.exists(self._cluster_data_dir)
 
     def flags(self) -> list[str]:
         """Return the flags with which another command reaches the same mesh."""
@@ -151,7 +157,8 @@ class MeshConnection:
         return self._config(mesh) if mesh else standalone
 
     def _noting_cluster(self, node: LocalNode) -> LocalNode:
-        """Return the chosen node, after a warning if it was preferred to a local cluster."""
+        """Return the chosen node. Remember if it belongs to the local cluster, and warn if it was preferred to that."""
+        self._cluster_data_dir = self._cluster_data_dir or cluster_data_dir(node.node_id)
         cluster = cluster_apart_from(node.mesh_id) if self.node is None else None
         if cluster is not None:
             flag = f"--node {cluster['name']}" if self.app is None else f"--seed {cluster['gossip']}"

@@ -19,10 +19,12 @@ RETRY_S = 1.0
 T = TypeVar("T")
 
 
-def pause_before_retry(error: Exception, last_contact_at: float) -> None:
-    """Sleep, or raise MeshError if data is damaged or the last contact, a `time.monotonic()`, was too long ago."""
+def pause_before_retry(connection: MeshConnection, error: Exception, last_contact_at: float) -> None:
+    """Sleep, or raise MeshError if retrying is futile or the last contact, a `time.monotonic()`, was too long ago."""
     if isinstance(error, MeshError) and error.reason == Reason.DAMAGED:
         raise error
+    if connection.is_cluster_removed:
+        raise MeshError("the local cluster was removed; `meshnode runs list` shows what it had stored") from None
     if time.monotonic() - last_contact_at > RECONNECT_S:
         raise MeshError(f"{error}; the run is unaffected, wait for it on another --node") from None
     time.sleep(RETRY_S)

@@ -314,4 +314,4 @@ def get_with_retries(node: MeshConnection, path: str) -> Any:
         except InvalidInput:
             raise
         except MeshError as error:
-            pause_before_retry(error, began_at)
+            pause_before_retry(node, error, began_at)

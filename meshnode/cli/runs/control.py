@@ -412,7 +412,7 @@ def _follow(
                 except (MeshError, StopIteration, json.JSONDecodeError) as error:
                     if is_connected:
                         print_status("lost the connection to the node; reconnecting")
-                    pause_before_retry(error, last_contact_at)
+                    pause_before_retry(node, error, last_contact_at)
                     break
                 last_contact_at, is_connected, failure = time.monotonic(), True, line.get("error")
                 if "result" in line:
