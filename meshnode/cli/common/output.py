@@ -8,9 +8,9 @@ from __future__ import annotations
 import json
 import os
 import sys
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence, Sized
 from shutil import get_terminal_size
-from typing import TYPE_CHECKING, Any, Literal, TextIO
+from typing import TYPE_CHECKING, Any, TextIO
 
 from meshnode.cli.common.hints import with_mesh_flags
 from meshnode.core.host.safe_stdout import SafeTextStream
@@ -18,6 +18,7 @@ from meshnode.core.text.terminal_escaping import visible, visible_json
 
 if TYPE_CHECKING:
     from rich.console import RenderableType
+    from rich.table import Table
 
 CELL = 60  # characters of a user's text in a table
 PIPED_CELL = 500
@@ -91,24 +92,27 @@ def print_table(
 ) -> None:
     """Print a table. Columns whose name starts with "#" are numeric and right-aligned.
 
-    spare: columns to drop, in order, if the terminal is too narrow.
+    spare: columns to drop, in order and after the empty ones, if the terminal is too narrow.
     """
     cells = [["" if cell is None else visible(cell) for cell in row] for row in rows]
-    width = output_width()
-    for column in spare:
-        if _table_width(columns, cells) <= width:
-            break
-        at = columns.index(column)
-        columns, *cells = ([*row[:at], *row[at + 1 :]] for row in (columns, *cells))
+    shown = fitting_columns(columns, cells, spare)
     if title:
         print_line(title)
-    print_rendered(build_table(columns, cells))
+    print_rendered(build_table([columns[at] for at in shown], ([row[at] for at in shown] for row in cells)))
 
 
-def _table_width(columns: Sequence[str], rows: Sequence[Sequence[str]]) -> int:
-    """The width of the unwrapped table: three characters between columns and one at each edge."""
+def fitting_columns(
+    columns: Sequence[str], rows: Sequence[Sequence[Sized]], spare: Sequence[str], *, gap: int = 3
+) -> list[int]:
+    """Return the indexes of the columns to show; see `print_table`. gap: the characters between two columns."""
     header = [column.removeprefix("#") for column in columns]
-    return sum(max(map(len, column)) + 3 for column in zip(header, *rows, strict=True)) - 1
+    widths = {at: max(map(len, column)) for at, column in enumerate(zip(header, *rows, strict=True))}
+    empty = [at for at in widths if rows and not any(row[at] for row in rows)]
+    available = output_width() - 2  # one character at each edge
+    for at in (*empty, *map(columns.index, spare)):
+        if sum(widths.values()) + gap * (len(widths) - 1) > available:
+            widths.pop(at, None)
+    return list(widths)
 
 
 def build_table(columns: Sequence[str], rows: Iterable[Sequence[str]]) -> RenderableType:
@@ -119,11 +123,21 @@ def build_table(columns: Sequence[str], rows: Iterable[Sequence[str]]) -> Render
 
     table = Table(box=box.SIMPLE_HEAD, pad_edge=False, show_edge=result_stream().isatty())
     for column in columns:
-        justify: Literal["left", "right"] = "right" if column.startswith("#") else "left"
-        table.add_column(column.removeprefix("#"), justify=justify, no_wrap=column in UNTRUNCATED_COLUMNS)
+        add_column(table, column)
     for row in rows:
         table.add_row(*map(Text, row))  # as Text: a name from another node must not be read as markup
     return table
+
+
+def add_column(table: Table, column: str) -> None:
+    """Add a column. A long word continues on the next line, because names often differ only at the end."""
+    no_wrap = column in UNTRUNCATED_COLUMNS
+    table.add_column(
+        column.removeprefix("#"),
+        justify="right" if column.startswith("#") else "left",
+        no_wrap=no_wrap,
+        overflow="ellipsis" if no_wrap else "fold",
+    )
 
 
 def print_rendered(content: RenderableType) -> None:

@@ -32,7 +32,7 @@ def models(ctx: click.Context, node: MeshConnection, as_json: bool) -> None:
         print_json(found)
     elif found:
         columns = ("model", "node", "state", "#in flight", "#first token", "#tokens/s", "#answered", "#errors")
-        print_table(columns, map(_row, found))
+        print_table(columns, map(_row, found), spare=("#tokens/s", "#first token"))
     else:
         print_status(f"no node offers a model; {offer_models()}")
 

@@ -9,14 +9,15 @@ from collections import Counter
 from collections.abc import Iterator
 from itertools import islice
 from queue import SimpleQueue
-from typing import TYPE_CHECKING, Any, Literal
+from typing import TYPE_CHECKING, Any
 
 import click
 
 from meshnode.cli.common.output import (
     CELL,
-    UNTRUNCATED_COLUMNS,
+    add_column,
     brief,
+    fitting_columns,
     print_rendered,
     result_stream,
 )
@@ -57,7 +58,8 @@ def top(node: MeshConnection, once: bool) -> None:
                 break
         print_rendered(view.render())
         return
-    with Live(view.render(), screen=True, auto_refresh=False) as live:
+    # Tables measure the terminal through stdout, so it must not be redirected.
+    with Live(view.render(), screen=True, auto_refresh=False, redirect_stdout=False) as live:
         for batch in in_batches(sections):
             began_at = time.monotonic()
             for changed in batch:
@@ -189,7 +191,7 @@ class TopView:
                 )
             )
         columns = ("name", "state", "role", "#tasks", "#jobs", "#memory", "#cpu", "#applied", "address")
-        return _table((*columns, *differing), rows)
+        return _table((*columns, *differing), rows, spare=("#applied", "#memory"))
 
     def _count_values(self, name: str) -> Counter[str]:
         """Count the values of a field among live members."""
@@ -241,7 +243,7 @@ class TopView:
             )
             for one in self.sections.get("models", ())
         ]
-        return [_table(columns, rows)] if rows else []
+        return [_table(columns, rows, spare=("#tokens/s", "#first token"))] if rows else []
 
     def _roles(self) -> list[RenderableType]:
         """Render the ecosystem roles."""
@@ -285,7 +287,7 @@ class TopView:
             )
             signed = f"{len(proof['signers'])} signed, iteration {proof['iteration']}" if proof else one["reason"]
             rows.append((one["program"], one["id"][:8], step, votes, str(one["candidates"]), signed))
-        return [_table(("demo round", "id", "phase", "said", "#candidates", "certificate"), rows)] if rows else []
+        return [_table(("demo round", "id", "phase", "said", "#candidates", "outcome"), rows)] if rows else []
 
     def _sessions(self, names: dict[str, str]) -> list[RenderableType]:
         rows = [
@@ -308,7 +310,7 @@ class TopView:
         return _table(("variable", "value", "type", "#version", "by"), rows)
 
 
-def _table(columns: tuple[str, ...], rows: list[Any]) -> RenderableType:
+def _table(columns: tuple[str, ...], rows: list[Any], spare: tuple[str, ...] = ()) -> RenderableType:
     from rich import box
     from rich.table import Table
     from rich.text import Text
@@ -316,10 +318,11 @@ def _table(columns: tuple[str, ...], rows: list[Any]) -> RenderableType:
     table = Table(
         box=box.SIMPLE_HEAD, pad_edge=False, show_edge=result_stream().isatty(), collapse_padding=True, expand=False
     )
-    for column in columns:
-        justify: Literal["left", "right"] = "right" if column.startswith("#") else "left"
-        table.add_column(column.removeprefix("#"), justify=justify, no_wrap=column in UNTRUNCATED_COLUMNS)
-    for row in rows:
-        # As Text: a name from another node must not be read as markup.
-        table.add_row(*(cell if isinstance(cell, Text) else Text(visible(cell)) for cell in row))
+    # As Text: a name from another node must not be read as markup.
+    cells = [[cell if isinstance(cell, Text) else Text(visible(cell)) for cell in row] for row in rows]
+    shown = fitting_columns(columns, cells, spare, gap=2)
+    for at in shown:
+        add_column(table, columns[at])
+    for row in cells:
+        table.add_row(*(row[at] for at in shown))
     return table

@@ -78,7 +78,9 @@ def list_runs(limit: int, url: str | None, node: MeshConnection, as_json: bool) 
             (run.run_id, run.kind, title_of(run), run_status(run), _score(run), _when(run.created)) for run in found
         )
         print_table(
-            (*columns, *labels), ((*row, *map(run.settings.get, labels)) for row, run in zip(rows, found, strict=True))
+            (*columns, *labels),
+            ((*row, *map(run.settings.get, labels)) for row, run in zip(rows, found, strict=True)),
+            spare=("began", "kind"),  # a generated id includes the time
         )
         if (interrupted := next(filter(resume_hint, found), None)) is not None:
             print_status(f"to resume {interrupted.run_id}, {resume_hint(interrupted)}")

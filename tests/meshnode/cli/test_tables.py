@@ -2,10 +2,15 @@
 
 from __future__ import annotations
 
+import click
 import pytest
 
 from meshnode.cli.common import output
-from meshnode.cli.monitoring import status
+from meshnode.cli.models import commands as models
+from meshnode.cli.monitoring import status, top
+from meshnode.cli.runs import commands as runs
+from meshnode.cli.variables import commands as variables
+from meshnode.storage.runs import Run
 from tests.meshnode.cli.terminal import in_a_terminal
 
 COLUMNS = ("name", "state", "#busy", "tags")
@@ -39,3 +44,42 @@ def test_a_piped_table_has_one_line_for_each_row_and_no_padding(capsys: pytest.C
     lines = capsys.readouterr().out.splitlines()
     assert [line[:4] for line in lines] == ["memb", "name", "────", "node", "b   ", "[bol", "c   ", "empt"]
     assert all(line == line.strip() for line in lines)
+
+
+def test_an_empty_column_is_dropped_before_a_spare_one(monkeypatch):
+    member = {"name": "vm-595bb268", "address": "127.0.0.1:25000", "state": "alive", "role": "client"}
+    monkeypatch.setattr(status, "get", lambda *_: [member | {"tags": {}, "node_id": "5" * 32}])
+    shown = in_a_terminal(status.members, monkeypatch)
+    assert "client" in shown
+    assert "tags" not in shown
+
+
+def test_long_names_stay_distinct(monkeypatch):
+    change = {"version": 1, "what": "set", "value": 0.5, "wall_ms": 1e12, "metadata": {}}
+    changes = [change | {"writer": f"alexandras-macbook-pro-at-home-{end}"} for end in ("595b", "9651")]
+    monkeypatch.setattr(variables.http_client, "get", lambda *_: changes)
+    shown = in_a_terminal(variables.history, monkeypatch, "temperature")
+    assert "595b" in shown
+    assert "9651" in shown
+
+
+def test_a_run_fits_on_one_line(monkeypatch):
+    row = ["20270101-204805-53f6d8", "selection", "support_triage", "stopped"]
+    run = Run(run_id=row[0], kind=row[1], program=row[2], state=row[3], created=0.0, settings={"name": "first"})
+    monkeypatch.setattr(runs, "newest_runs", lambda *_: [run])
+    assert in_a_terminal(runs.list_runs, monkeypatch).strip().splitlines()[-1].split() == [*row, "first"]
+
+
+def test_model_and_node_names_stay_whole(monkeypatch):
+    node = {"node_id": "5", "name": "vm-595bb268", "node": "vm-595bb268", "state": "suspect"}
+    counts = dict.fromkeys(("in_flight", "places", "first_token_ms", "tokens_s", "answered", "failed"), 10)
+    model = node | counts | {"model": "gpt-4o-mini"}
+    monkeypatch.setattr(models, "get", lambda *_: [model])
+    assert {"gpt-4o-mini", "vm-595bb268"} <= set(in_a_terminal(models.models, monkeypatch).split())
+
+    member = node | {"role": "client", "busy": 0, "address": "192.168.1.10:25000", "release": "1", "app": ""}
+    view = top.TopView()
+    view.update({"hello": {"name": "a"}, "members": [member], "models": [model], "variables": [], "changes": []})
+    shown = in_a_terminal(click.Command("top", callback=lambda: output.print_rendered(view.render())), monkeypatch)
+    assert shown.count("vm-595bb268") == 2
+    assert "gpt-4o-mini" in shown

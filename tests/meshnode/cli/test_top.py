@@ -10,9 +10,9 @@ from rich.console import Console
 from meshnode.cli.monitoring.top import TopView
 
 
-def drawn(members: list[dict[str, Any]], variables: list[dict[str, Any]]) -> list[str]:
+def drawn(members: list[dict[str, Any]], variables: list[dict[str, Any]], **sections: Any) -> list[str]:
     view = TopView()
-    view.update({"hello": {"name": "alpha"}, "members": members, "variables": variables, "changes": []})
+    view.update({"hello": {"name": "alpha"}, "members": members, "variables": variables, "changes": [], **sections})
     out = io.StringIO()
     Console(file=out, width=100).print(view.render())
     return out.getvalue().splitlines()
@@ -31,3 +31,9 @@ def test_a_dead_node_has_no_tasks() -> None:
 def test_long_values_are_truncated() -> None:
     lines = drawn([], [{"name": "prompt", "value": "word " * 612, "type": "str", "version": 1}])
     assert sum("word" in line for line in lines) == 1
+
+
+def test_a_failure_reason_is_not_labeled_as_a_certificate() -> None:
+    failed = {"program": "qa", "id": "r1", "phase": "failed", "validators": [], "candidates": 0}
+    lines = drawn([], [], rounds=[failed | {"certificate": None, "reason": "no demos"}])
+    assert [line.split()[-1] for line in lines if "demo round" in line] == ["outcome"]
