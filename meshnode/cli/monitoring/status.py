@@ -165,6 +165,8 @@ def _overview(status: dict[str, Any]) -> dict[str, Any]:
     if not status.get("leader") and (status.get("failure_tolerance") or 0) > 0:  # gossip notices a cut later
         shown["failure_tolerance"] = "unknown"
         shown["durability"] = "unknown while this node has no leader"
+    if not status.get("leader") and status.get("voters_down") == []:
+        shown["voters_down"] = None
     if security.get("encrypted"):
         revoked = f"; revoked: {', '.join(security['revoked'])}" if security.get("revoked") else ""
         certificates = " and node certificates" if security.get("certificates") else ""
@@ -183,7 +185,7 @@ def _named(key: str, value: Any, names: dict[str, str]) -> object:
     if key == "name_conflicts":
         return ". ".join(value.values())
     if key == "voters_down":
-        return ", ".join(value) or "none"
+        return "unknown" if value is None else ", ".join(value) or "none"
     if key not in ("leader", "voters", "learners", "outdated"):
         return _plain(value)
     ids = value if isinstance(value, list) else [value] if value else []

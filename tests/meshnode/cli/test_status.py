@@ -44,3 +44,13 @@ def test_only_a_live_member_has_a_round_trip(monkeypatch):
     *_, alive, dead = CliRunner().invoke(status.members, []).output.splitlines()
     assert "12.5 ms" in alive
     assert "12.5 ms" not in dead
+
+
+def test_a_node_without_a_leader_does_not_claim_that_no_voter_is_down():
+    def shown(leader, down):
+        overview = status._overview({"leader": leader, "voters_down": down})
+        return status._named("voters_down", overview["voters_down"], {})
+
+    assert shown(None, []) == "unknown"
+    assert shown(None, ["b", "c"]) == "b, c"
+    assert shown("aa", []) == "none"
