@@ -44,6 +44,7 @@ _SETTINGS = {
     "test": "tested on",
 }
 _SUMMARY = {"best": "best trial", "data": "data digest", "seconds": "time"}
+_EXIT_CODES = {126: "command not executable", 127: "command not found"}  # as in a shell
 _EXAMPLES_DIGEST = re.compile(r"(\d+) \([0-9a-f]{16}\)")
 
 
@@ -79,6 +80,8 @@ def _outcome_pairs(run: Run) -> dict[str, object]:
         shown["score"] = f"{summary['score']:g}, from {summary['score_from']}"
     if "base_score" in shown:
         shown["base_score"] = f"{summary['base_score']:.2f}"
+    if summary.get("exit_code") in _EXIT_CODES:
+        shown["exit_code"] = f"{summary['exit_code']} ({_EXIT_CODES[summary['exit_code']]})"
     if "seconds" in shown:
         shown["seconds"] = f"{summary['seconds']:.2f} s"
     if summary.get("latency_s"):

@@ -70,3 +70,9 @@ def test_a_reason_to_wait_and_unconfirmed_spend_are_explained_once(capsys):
     waiting, unconfirmed = capsys.readouterr().err.splitlines()
     assert waiting == "waiting for a limit"
     assert "0.50 USD is unconfirmed" in unconfirmed
+
+
+@pytest.mark.parametrize(("code", "shown"), [(127, "127 (command not found)"), (1, "1")])
+def test_the_exit_code_of_a_command_that_did_not_start_is_explained(capsys, code, shown):
+    _print(replace(RUN, kind="job", state="failed", summary={"exit_code": code}), [], [], [], "")
+    assert capsys.readouterr().out.endswith(f" {shown}\n")
