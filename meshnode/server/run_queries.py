@@ -18,6 +18,7 @@ from consensus.machines.ledger import NANO
 from meshnode.account import Account
 from meshnode.core.text.json_text import to_json
 from meshnode.core.text.media import with_media_named
+from meshnode.core.text.suggestions import MAX_COMPARED
 from meshnode.errors import InvalidInput
 from meshnode.evaluation.comparison import Pair
 from meshnode.evaluation.conditions import labeled
@@ -348,7 +349,7 @@ def _find(store: Runs, run_id: str, meshes: Meshes) -> StoredRun:
     for run in matching_runs(store, run_id):
         if _is_visible(run, meshes):
             return StoredRun(store, run)
-    raise no_such_run(run_id, _visible_runs(store, meshes, 5))
+    raise no_such_run(run_id, _visible_runs(store, meshes, MAX_COMPARED))
 
 
 @contextmanager

@@ -14,7 +14,7 @@ import msgspec
 
 from channels.text import readable
 from consensus.machines.runs import sweep_of
-from meshnode.core.text.suggestions import did_you_mean
+from meshnode.core.text.suggestions import MAX_COMPARED, did_you_mean
 from meshnode.errors import InvalidInput
 from meshnode.errors import StorageError as StorageError
 from meshnode.storage.run_owner import run_by_us
@@ -289,7 +289,10 @@ def user_in(by: str | None) -> str:
 
 def resolve_run(store: Runs, run: str) -> Run:
     """Load the first of `matching_runs`. Raises InvalidInput or StorageError."""
-    return next(matching_runs(store, run), None) or store.load_run(run)
+    found = next(matching_runs(store, run), None)
+    if found is None:
+        raise no_such_run(run, store.list_runs(limit=MAX_COMPARED))
+    return found
 
 
 def matching_runs(store: Runs, run: str) -> Iterator[Run]:
@@ -308,7 +311,7 @@ def all_runs(store: Runs) -> Iterator[Run]:
 
 
 def no_such_run(run_id: str, known: Sequence[Run]) -> InvalidInput:
-    """Build the error for an unknown run, listing the newest ones. known: the newest `SUGGESTED_RUNS`."""
+    """Build the error for an unknown run, listing the newest ones. known: the runs to suggest, newest first."""
     there = ", ".join(run.run_id for run in known[:5]) or "none yet"
     hint = did_you_mean(run_id, [LAST, *filter(None, (run.settings.get(NAME) for run in known))], end=" ")
     return InvalidInput(f"there is no run {run_id!r}; {hint}recent runs: {there}")

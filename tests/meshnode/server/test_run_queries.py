@@ -4,9 +4,11 @@ import pytest
 from msgspec.structs import replace
 
 from meshnode.core.serialization import pack
+from meshnode.errors import InvalidInput
 from meshnode.evaluation.results import Row
 from meshnode.evaluation.scheduler.messages import TaskError
 from meshnode.evaluation.stored_row import to_finished
+from meshnode.runs import load
 from meshnode.server import run_queries
 from meshnode.storage import open_runs
 
@@ -37,3 +39,17 @@ def test_a_failed_row_shows_its_label_whatever_its_name(tmp_path, monkeypatch: p
     store.close()
     (described,) = run_queries.rows({"run": "one", "at": "3"})
     assert (described["input"], described["wanted"]) == ("refund?", "billing")
+
+
+def test_the_name_of_an_older_run_is_suggested(tmp_path, monkeypatch: pytest.MonkeyPatch) -> None:
+    url = f"sqlite:///{tmp_path}/runs.db"
+    monkeypatch.setenv("MESHNODE_RUNS", url)
+    store = open_runs(url)
+    store.create_run("qa", settings={"name": "si"})
+    for _ in range(25):
+        store.create_run("qa")
+    store.close()
+    with pytest.raises(InvalidInput, match="did you mean 'si'"):
+        run_queries.rows({"run": "sii"})
+    with pytest.raises(InvalidInput, match="did you mean 'si'"):
+        load("sii", runs=url)
