@@ -133,6 +133,10 @@ def _report(result: JobResult, spent: Spent | None, budget_usd: float | None, *,
     masked = f" ({replay.masked:,} with another time or id)" if replay.masked else ""
     cost = dollars_spent(spent.usd, spent.lacks) + plus_unconfirmed(spent.unconfirmed_usd) if spent else dollars(0.0)
     limit = "with no budget" if budget_usd is None else f"of {dollars(budget_usd)}"
-    new = counted(replay.requested, "new response")
+    responses = counted(replay.requested, "new response") + replayed + masked
+    has_requests = replay.requested or replay.replayed or replay.failed or has_bypassed_gateway
+    if replay.recorded and not has_requests and result.exit_code == 0:
+        recorded = counted(replay.recorded, "recorded response")
+        responses = f"saw no model request (the command may have used its own cache); kept {recorded}"
     uncounted = ", not counting requests that bypassed the gateway" if has_bypassed_gateway else ""
-    _say(f"run {result.run}: {new}{replayed}{masked}; spent {cost} {limit}{uncounted}")
+    _say(f"run {result.run}: {responses}; spent {cost} {limit}{uncounted}")

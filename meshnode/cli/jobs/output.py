@@ -152,13 +152,18 @@ def wait_for_job(
         tail = get(node, f"/jobs/{run}/log?offset=-4000")["text"]
         write_output("".join(tail.splitlines(keepends=True)[-20:]), sys.stderr)
     advice = ""
-    if status["status"] == "failed":
+    if status["status"] == "failed" and has_responses(result):
         advice = f"after fixing it, keep its responses with `meshnode submit --reuse {run} …`"
     elif status["status"] == "paused" and ("pause" in status or not result.get("needs_option")):
         advice = resume_advice(status)
     shown = ("status", "reason", "score", "spent_usd", "unconfirmed_usd", "spend_lacks", "pause")
     outcome = {name: status.get(name) for name in shown}
     finish_job(result | outcome, saved, advice, as_json=as_json)
+
+
+def has_responses(result: Mapping[str, Any]) -> bool:
+    """Return whether a job has stored any response that --reuse could replay."""
+    return bool(result["replay"]["recorded"] or result["replay"]["requested"])
 
 
 def resume_advice(status: Mapping[str, Any]) -> str:
