@@ -21,7 +21,7 @@ from meshnode.cli.common.warning_output import input_warnings, print_warning, wa
 from meshnode.cli.connection.mesh_connection import MeshConnection
 from meshnode.cli.connection.temporary_node import run_on_temporary_node
 from meshnode.cli.jobs.continuation import continuation
-from meshnode.cli.jobs.output import finish_job, write_output
+from meshnode.cli.jobs.output import finish_job, has_responses, write_output
 from meshnode.cli.jobs.reuse import print_reuse
 from meshnode.core.config.vendors import VENDORS
 from meshnode.core.run_warnings import listen_for_warnings
@@ -74,10 +74,12 @@ def run_here(packed: Package, node: MeshConnection, out: Path | None, *, as_json
     outcome = {"status": "done", "reason": ""} if error is None else {"status": "failed", "reason": str(error)}
     if is_interrupted := error is not None and stop.is_set():
         outcome["status"] = "cancelled"
-    advice = f"keep its responses with `meshnode submit --here --reuse {result['run']} …`"
+    advice = ""
     if isinstance(error, BudgetUsedUp):
         introduction, line = continuation(str(result["run"]), error)
         advice = f"{introduction}: `{line}`"
+    elif has_responses(result):
+        advice = f"keep its responses with `meshnode submit --here --reuse {result['run']} …`"
     finish_job(result | outcome, saved, advice, as_json=as_json, code=130 if is_interrupted else None)
 
 
