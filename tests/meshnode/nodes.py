@@ -45,7 +45,8 @@ class Nodes:
         return self.running[name]
 
     async def start(self, name: str, *, app: meshnode.App | None = None, **settings: Any) -> meshnode.Node:
-        seeds = [node.ready["gossip"] for node in list(self.running.values())[:1]]
+        members_first = sorted(self.running.values(), key=lambda node: node._left.is_set())
+        seeds = [node.ready["gossip"] for node in members_first[:1]]
         settings = {
             "port": 0,
             "http": False,

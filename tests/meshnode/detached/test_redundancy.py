@@ -68,6 +68,7 @@ async def test_a_forced_leave_is_reported_by_those_that_stay(lab, monkeypatch):
     await b.detached.store.call(lambda store: monkeypatch.setattr(store, "has_room", lambda: False))
     await finished(b)
     await a.leave(force=True)
+    await a.stop()
     await until(lambda: b.health()["copies"]["unreachable"] == 1)
     assert b.health()["copies"]["status"] == "degraded"
     laptop = await lab.start("laptop", role="client")
