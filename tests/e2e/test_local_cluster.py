@@ -215,19 +215,19 @@ def test_a_flag_that_fails_is_not_remembered(laptop):
 
 @pytest.mark.slow
 async def test_the_stand_in_does_not_pass_for_the_vendor(laptop):
-    def ask(flags, **variables):
-        return asyncio.to_thread(laptop, f"exec {flags} -- {sys.executable} ask.py", **variables)
+    def ask(**variables):
+        return asyncio.to_thread(laptop, f"exec -- {sys.executable} ask.py", **variables)
 
     (laptop.home / "ask.py").write_text("import dspy\nprint(dspy.LM('openai/gpt-4o-mini', model_type='chat')('hi'))")
     laptop(f"{ONE_NODE} --stand-in")
-    done = await ask("--name first", OPENAI_API_KEY="made-up")
+    done = await ask(OPENAI_API_KEY="made-up")
     assert "unknown" in done.stdout
     assert "stand-in responds in place of OpenAI" in done.stderr
     assert laptop.python("import dspy\nprint(len(dspy.cache.disk_cache))").stdout == "0\n"
 
     async with Stub(chat_handler("real")) as server:
         vendor = {"OPENAI_API_KEY": "made-up", "OPENAI_BASE_URL": server.base}
-        assert "real" in (await ask("", **vendor)).stdout
+        assert "real" in (await ask(**vendor)).stdout
 
 
 @pytest.mark.slow
