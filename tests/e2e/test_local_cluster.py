@@ -228,6 +228,9 @@ async def test_the_stand_in_does_not_pass_for_the_vendor(laptop):
     async with Stub(chat_handler("real")) as server:
         vendor = {"OPENAI_API_KEY": "made-up", "OPENAI_BASE_URL": server.base}
         assert "real" in (await ask(**vendor)).stdout
+        script = laptop.home / "ask.py"
+        script.write_text(f"import os\nos.environ.update({vendor})\n{script.read_text()}")  # as `load_dotenv` does
+        assert "real" in (await ask()).stdout
 
 
 @pytest.mark.slow

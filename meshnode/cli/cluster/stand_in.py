@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import secrets
 from collections.abc import Callable, Collection
 
 from meshnode.core.config.vendors import VENDORS
@@ -18,8 +19,8 @@ def prepare_for_stand_in(seeds: Collection[str], warn: Callable[[str], object]) 
     is_cluster = any(node["gossip"] in seeds for node in running_cluster_nodes())
     if not is_cluster or not record.get("stand_in"):
         return
-    # DSPy caches by the model's name, so a later run with a real key would get these responses.
-    os.environ["DSPY_CACHEDIR"] = os.path.join(record["scratch"], "dspy-cache")
+    # DSPy caches by the model's name, so a later run with a real key or its own server would get these responses.
+    os.environ["DSPY_CACHEDIR"] = os.path.join(record["scratch"], "dspy-cache", secrets.token_hex(8))
     key = IMITATED.key_variable(os.environ)
     if key is not None:
         warn(
