@@ -7,7 +7,7 @@ import pytest
 
 from benchmarks.jobs import model
 from tests.acceptance.test_replay import KILL_AFTER, vendor_job  # noqa: F401 - fixture
-from tests.docs.pages import readme_blocks
+from tests.docs.readme_tour import OPTIMIZE, SCRIPT
 from tests.meshnode.conftest import nodes  # noqa: F401 - fixture
 from tests.meshnode.jobs.replay.conftest import job  # noqa: F401 - fixture
 from tests.meshnode.models.stub import whole
@@ -30,10 +30,9 @@ async def test_a_killed_search_pays_only_for_requests_in_flight(vendor_job):  # 
         await asyncio.sleep(random.random() * 0.02)
         await whole(200, model.response_to(request.path, request.json))(request, write)
 
-    start = "\n".join(readme_blocks("Running a script")[0].splitlines()[:-6])
-    [end] = readme_blocks("Optimizing the script")
+    start = "\n".join(SCRIPT.splitlines()[:-6])
     options = "exact_match, reflection_lm=dspy.LM('openai/gpt-4o'), max_trials=5)"
-    end = end.replace("exact_match)", options).replace("[:60]", "[2:]").replace("[60:]", "[:2]")
+    end = OPTIMIZE.replace("exact_match)", options).replace("[:60]", "[2:]").replace("[60:]", "[:2]")
     script, server = start + MORE_TICKETS + with_signal(end), vendor_job.server
     server.answer_by(respond)
     async with vendor_job.attempt() as gateway:

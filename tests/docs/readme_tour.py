@@ -10,17 +10,20 @@ import tempfile
 from collections.abc import Sequence
 from pathlib import Path
 
-from tests.docs.pages import ROOT, readme_blocks
+from tests.docs.pages import ROOT, blocks, readme_blocks
 from tests.e2e.conftest import PATIENCE_S
 from tests.support.waiting import wait_until
 
-INSTALL, FIRST_TRY = readme_blocks("meshnode")
-BY_SEED, IN_DOCKER, BY_INVITATION = readme_blocks("Running a mesh")[0].split("\n\n")
+TICKETS = ROOT / "examples/tickets"
+(INSTALL,) = readme_blocks("meshnode")
+APP, _FIRST_TRY, SELECTED, LOAD = readme_blocks("Selecting demos")
+CLUSTER_UP, SELECT = _FIRST_TRY.splitlines()
+_MESHES, MODEL = readme_blocks("Running a mesh")
+BY_SEED, IN_DOCKER = _MESHES.split("\n\n")
 (VARIABLE,) = readme_blocks("Sharing a variable")
-MODEL, APP, SELECT, LOAD = readme_blocks("Selecting demos")
-SCRIPT, _COMMANDS = readme_blocks("Running a script")
-EXEC, _, SUBMIT = _COMMANDS.partition("\n")
-(OPTIMIZE,) = readme_blocks("Optimizing the script")
+EXEC, _, SUBMIT = readme_blocks("Running a script")[0].partition("\n")
+SCRIPT = (TICKETS / "tune.py").read_text()
+OPTIMIZE = next(one.text for one in blocks(ROOT / "docs/dspy.md") if "retrieve=True" in one.text)
 
 
 class Shell:
@@ -59,13 +62,15 @@ class Shell:
 
 
 def save_project(shell: Shell) -> None:
-    shutil.copy(ROOT / "examples/tickets/support.csv", shell.folder)
-    (shell.folder / "app.py").write_text(APP)
-    (shell.folder / "tune.py").write_text(SCRIPT)
+    for name in ("support.csv", "triage.py", "tune.py"):
+        shutil.copy(TICKETS / name, shell.folder)
 
 
-def take_the_tour(shell: Shell, server: Shell | None, *, validators: int = 3) -> None:
-    """See the channels, watch a variable, select and load demos, and run a script. server: where to add the model."""
+def take_the_tour(shell: Shell, server: Shell | None, *, validators: int = 3) -> str:
+    """See the channels, watch a variable, select and load demos, and run a script.
+
+    server: where to add the model. Returns the output of the selection.
+    """
     status = shell(VARIABLE.replace(" & ", " >../watched 2>&1 & "))
     assert all(channel in status for channel in ("inference", "coordination", "telemetry", "real_time"))
     wait_until(lambda: " 0.2" in (shell.folder.parent / "watched").read_text(), "the watch")
@@ -88,3 +93,4 @@ def take_the_tour(shell: Shell, server: Shell | None, *, validators: int = 3) ->
     assert "team: accounts" in output
     assert "Bootstrapped 4 full traces" in output
     assert "demos" in json.loads((shell.folder / "results/best.json").read_text())
+    return selection

@@ -3,14 +3,19 @@
 from __future__ import annotations
 
 from tests.docs.pages import ROOT, code
+from tests.docs.readme_tour import APP, CLUSTER_UP, SELECT, TICKETS
 
 
 def test_the_first_screen_names_the_design_and_the_commands() -> None:
     screen = (ROOT / "README.md").read_text().splitlines()[:45]
     text = " ".join(screen)
-    assert [term for term in ("ZeroMQ", "gossip", "Raft", "meshnode join", "--seed") if term not in text] == []
+    assert [term for term in ("ZeroMQ", "gossip", "Raft", "held-out score") if term not in text] == []
     commands = {line.partition("#")[0].strip() for line in screen}
-    assert {"make demo", "make test", "meshnode cluster up --accept-apps --stand-in", "docker/up 2"} <= commands
+    assert {"make demo", "make test", CLUSTER_UP, SELECT} <= commands
+
+
+def test_the_app_is_shown_as_it_is() -> None:
+    assert (TICKETS / "triage.py").read_text().endswith(APP)
 
 
 def test_the_named_source_folders_exist() -> None:

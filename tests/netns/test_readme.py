@@ -18,14 +18,14 @@ import pytest
 
 from tests.docs.pages import ROOT, blocks
 from tests.docs.readme_tour import (
-    BY_INVITATION,
     BY_SEED,
+    CLUSTER_UP,
     EXEC,
-    FIRST_TRY,
     INSTALL,
     MODEL,
     OPTIMIZE,
     SCRIPT,
+    SELECTED,
     SUBMIT,
     Shell,
     save_project,
@@ -37,6 +37,7 @@ from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.netns, pytest.mark.xdist_group("netns"), pytest.mark.timeout(900)]
 
+BY_INVITATION = next(blocks(ROOT / "docs/guides/three-hosts.md")).text
 THREE_HOSTS = next(one.text for one in blocks(ROOT / "docs/operating.md") if "gpu-box$" in one.text)
 
 
@@ -120,13 +121,11 @@ def finish_the_tour(shell: Shell) -> None:
 
 def test_the_whole_readme_on_the_local_cluster(network: Site, installed: Path) -> None:
     shell = shell_on(network, "a", installed)
-    shutil.copytree(ROOT / "examples/tickets", shell.folder.parent / "tickets")
-    for line in FIRST_TRY.splitlines():
-        output = shell(f"cd ../tickets; {line}")
-        assert line.partition("# ")[2].removesuffix("…") in output
-        assert "warning" not in output
+    output = shell(CLUSTER_UP) + take_the_tour(shell, None)
+    assert "started 3 nodes; 3 are running." in output
+    assert [line for line in SELECTED.splitlines() if line != "…" and line not in output] == [], output
+    assert "warning" not in output
     assert re.search(r"^validators +node-\d, node-\d, node-\d$", output, re.MULTILINE), output
-    take_the_tour(shell, None)
     script = "import meshnode\nwith meshnode.connect() as mesh: print(mesh.variables.get('temperature'))"
     assert shell(f'python -c "{script}"') == "0.2\n"
     finish_the_tour(shell)
@@ -135,8 +134,7 @@ def test_the_whole_readme_on_the_local_cluster(network: Site, installed: Path) -
 
 
 def test_three_invited_servers_survive_the_loss_of_one(network: Site, servers: dict[str, Shell]) -> None:
-    found, invite, join = BY_INVITATION.splitlines()[1:]
-    follow([found, invite, join, invite, join.replace("host-b", "host-c")], servers)
+    follow(BY_INVITATION.splitlines(), servers)
     take_the_tour(servers["host-c"], servers["host-a"])
     assert_the_mesh_survives_its_founder(network, servers)
 
@@ -187,6 +185,6 @@ def test_a_server_a_box_behind_nat_and_a_laptop_in_six_commands(network: Site, i
         ("node", "alive", True),
     ]
     assert "local-llama" in laptop("meshnode models")
-    laptop("meshnode eval triage support.csv --metric exact --app app:app --detach")
+    laptop("meshnode eval triage support.csv --metric exact --app triage:app --detach")
     result = json.loads(laptop("meshnode runs wait last --json 2>/dev/null"))
     assert (result["examples"], result["failed"]) == (90, 0)
