@@ -12,7 +12,7 @@ import pytest
 from meshnode.cluster.security.keyfile import KeyFile, make_key, save_keys
 from tests.acceptance.browser.test_page import browser, complaints, page  # noqa: F401 - fixtures
 from tests.acceptance.test_optimize_job import with_signal
-from tests.docs.readme_tour import OPTIMIZE, SCRIPT
+from tests.docs import readme_tour
 from tests.e2e.conftest import cluster  # noqa: F401 - fixture
 from tests.meshnode.jobs.test_replay_of_scripts import ASK
 from tests.support.commands import ROOT
@@ -149,8 +149,8 @@ def test_a_job_leads_with_the_report_of_optimize_and_has_a_receipt(vendor, clust
 
     (project := tmp_path / "project").mkdir()
     shutil.copy(ROOT / "examples/tickets/support.csv", project)
-    start = SCRIPT.splitlines()[:-4]
-    (project / "tune.py").write_text("\n".join([*start, with_signal(OPTIMIZE)]))
+    start = readme_tour.SCRIPT.splitlines()[:-4]
+    (project / "tune.py").write_text("\n".join([*start, with_signal(readme_tour.OPTIMIZE)]))
     save_keys(key := tmp_path / "mesh.key", KeyFile((make_key(),)))
     cluster.environment |= {"OPENAI_API_KEY": "made-up-key", "OPENAI_BASE_URL": vendor}
     flags = ("--mesh-key", str(key), "--accept-apps", str(tmp_path / "apps"), "--provider", "openai")
