@@ -128,7 +128,7 @@ def main() -> None:
     parser.add_argument("--quick", action="store_true", help="one round, about 40 s, no chart")
     parser.add_argument("--rounds", type=int, default=8)
     parser.add_argument("--seconds", type=float, default=1.2, help="duration per flood, arm and round")
-    parser.add_argument("--chart", type=Path, default=Path("docs/isolation.svg"))
+    parser.add_argument("--chart", type=Path, default=Path("benchmarks/isolation.svg"))
     parser.add_argument("--docs", type=Path, help="also write the ratios to this document")
     parser.add_argument("--delay", type=float, default=0.0, metavar="MS", help="round trip of a relay in between")
     options = parser.parse_args()
@@ -141,8 +141,8 @@ def main() -> None:
         f"descheduled. Load of the machine, {os.cpu_count()} cores: {load:.1f} before, {os.getloadavg()[0]:.1f} after."
         f"{stolen.summary()}"
     )
-    report = "\n".join([*(f"- {line}" for line in verdict(outcomes).splitlines()), "", how])
-    print(table(outcomes), report, sep="\n\n")
+    report = "\n".join(f"- {line}" for line in verdict(outcomes).splitlines())
+    print(table(outcomes), report, how, sep="\n\n")
     if not options.quick and not options.delay:
         chart(outcomes, options.chart)
         print(f"chart: {options.chart}")

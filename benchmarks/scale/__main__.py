@@ -1,4 +1,4 @@
-"""Simulates meshes of several sizes, and prints the table of docs/benchmarks.md. Exits with 1 if a bound is missed."""
+"""Simulates meshes of several sizes, and prints the table of README.md beside it. Exits with 1 if a bound is missed."""
 
 from __future__ import annotations
 

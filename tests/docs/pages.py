@@ -12,10 +12,12 @@ from markdown_it import MarkdownIt
 from markdown_it.token import Token
 
 ROOT = Path(__file__).parents[2]
+BENCHMARKS = sorted((ROOT / "benchmarks").rglob("README.md"))
 PAGES = (
     *(ROOT / name for name in ("README.md", "CONTRIBUTING.md", "docker/README.md")),
     *sorted((ROOT / "docs").glob("*.md")),
     *sorted((ROOT / "docs/guides").glob("*.md")),
+    *BENCHMARKS,
 )
 
 

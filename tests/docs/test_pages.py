@@ -18,7 +18,7 @@ from meshnode.node.controllers.routes import ROUTES as ADVICE_ROUTES
 from meshnode.server.app import build
 from meshnode.server.routes.dashboard import _FILES
 from tests.docs import settings
-from tests.docs.pages import PAGES, ROOT, Piece, blocks, code, links, sections
+from tests.docs.pages import BENCHMARKS, PAGES, ROOT, Piece, blocks, code, links, sections
 from tests.meshnode.server.standin import StandIn
 from tests.meshnode.server.test_app import routes_of
 
@@ -48,19 +48,21 @@ def test_pages_that_the_source_names_exist() -> None:
 
 def test_guides_link_only_to_benchmarks_that_have_figures() -> None:
     """A section has figures if a cell of a table starts with a number. Only overviews link to the whole page."""
-    benchmarks, overviews = ROOT / "docs/benchmarks.md", {"README.md", "CONTRIBUTING.md", "install.md"}
+    benchmarks = [ROOT / "docs/benchmarks.md", *BENCHMARKS]
+    overviews = {"README.md", "CONTRIBUTING.md", "install.md", "benchmarks.md"}
     with_figures = {
         anchor
-        for anchor, body in sections(benchmarks).items()
+        for page in benchmarks
+        for anchor, body in sections(page).items()
         if any(before.type == "td_open" and cell.content[:1].isdigit() for before, cell in pairwise(body))
     }
     assert "calls" in with_figures
-    assert "further-benchmarks" not in with_figures
+    assert "without-published-figures" not in with_figures
     empty = []
     for link in (link for page in PAGES for link in links(page)):
         name, _, fragment = link.text.partition("#")
         is_allowed = fragment in with_figures if fragment else link.page.name in overviews
-        if name.endswith(benchmarks.name) and not is_allowed:
+        if (link.page.parent / name).resolve() in benchmarks and not is_allowed:
             empty.append(f"{link} {link.text}")
     assert empty == []
 
