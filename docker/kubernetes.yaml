@@ -1,4 +1,4 @@
-# A mesh in Kubernetes: three servers, each with a name and a disk, and a pool of disposable workers.
+# A mesh in Kubernetes: three servers, each with a name and a disk, and a pool of disposable job hosts.
 # docs/guides/kubernetes.md explains the steps.
 #
 #   docker build -t meshnode -f docker/Dockerfile .
@@ -10,7 +10,7 @@
 #   kubectl apply -f docker/kubernetes.yaml
 #   kubectl exec meshnode-0 -- meshnode members
 #
-# No pod accepts code until you start workers. Every member can then run jobs and demo selections on them:
+# No pod accepts code until you start job hosts. Every member can then run jobs and demo selections on them:
 #
 #   kubectl scale deployment meshnode-workers --replicas=4
 #
@@ -148,7 +148,7 @@ spec:
   selector:
     matchLabels: {app.kubernetes.io/name: meshnode}
 ---
-# Workers run the members' code. They have no vote, no provider key and no lasting disk, so any number may go at once.
+# Job hosts run the members' code. They have no vote, no provider key and no lasting disk, so any number may go at once.
 apiVersion: apps/v1
 kind: Deployment
 metadata:

@@ -5,6 +5,9 @@
 3. Submit a search for demos as a detached run, and kill the node that coordinates it after the first trial.
 4. Print the held-out scores of the base and the result, and the mean of several random sets of demos. Exit with code 1
    unless the result beats the base.
+
+The base scores low because of its constrained decoding, and a random set of demos can beat the result. So this shows a
+search that survives a failure, not a gain from searching.
 """
 
 from __future__ import annotations

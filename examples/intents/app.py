@@ -1,8 +1,9 @@
 """Names the intent of a request with the mesh's model "small".
 
 The output is constrained to the labels, since without demos the model would respond to the request instead. The
-constraint chooses one token at a time, which often misses the likeliest label; see docs/benchmarks.md. The 120 requests
-in requests.csv were written and labeled by a language model. INTENTS replaces the labels, for other data.
+constraint chooses one token at a time, which often misses the likeliest label, so it lowers the score without demos.
+The 120 requests in requests.csv were written and labeled by a language model. INTENTS replaces the labels, for other
+data.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""The budget to advise after a smaller one has stopped some work."""
+"""The budget to advise after a smaller one has stopped some work.
+
+It triples because the remaining work is unknown: adding only the refused reservation would advance a loop by a few
+requests for each try. The reservation is that of the request's own output limit, so a cut response is not cut again.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Applies a detached run's budget to its whole life, including what it spent before it had an account."""
+"""Applies a detached run's budget to its whole life, including what it spent before it had an account.
+
+Only the spend records have that amount, so a budget that is added later opens once the next coordinator has read them.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,8 @@
 
 A record lists a copy only once it is complete. It can be lost afterward: a host returns with a new, older or broken
 disk. So each holder is asked again whenever its process has restarted.
+
+A store that is a clone of another, as from a disk image, gets its own identity with the next run.
 """
 
 from __future__ import annotations

@@ -1,6 +1,9 @@
 """Claims detached runs, and takes them over from silent owners.
 
 Timeouts only decide when a node tries to claim. Safety comes from the record's epoch and the stores' fences.
+
+The epoch rises with each takeover, and a store checks it in the transaction of each write. Raft holds only that small
+record: the run's program, metric, budget, status, owner and copies.
 """
 
 from __future__ import annotations

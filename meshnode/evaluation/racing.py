@@ -7,6 +7,15 @@
     race.leader, race.dropped
 
 Decisions depend on the scores alone, never on their timing, so a replay repeats them.
+
+The first batch has 16 examples, and each later one adds a quarter of those seen, but at least 8. After each, a
+candidate is dropped if it trails the leader by about 1.645 standard errors of their paired difference. The leader may
+only have been lucky, so the highest-ranked candidates are finalists, which must trail by about 2.5. There are 12
+finalists after a quarter of the examples, 6 after half, and 4 after three quarters. The rule is a heuristic, without a
+guaranteed error rate.
+
+For example, let a candidate never be right where the leader is wrong. After 16 examples, it stays with 2 fewer right
+answers, stays with 4 fewer only as a finalist, and is dropped with 6 fewer.
 """
 
 from __future__ import annotations

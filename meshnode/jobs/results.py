@@ -1,4 +1,9 @@
-"""Keeps a job's stored results up to date with the workspace of one attempt."""
+"""Keeps a job's stored results up to date with the workspace of one attempt.
+
+A file that an attempt writes and then deletes is dropped. So is an earlier attempt's journal of a database that a later
+attempt has written. A killed node stores the last changes when it starts again (`recovery`), unless the job has
+continued elsewhere.
+"""
 
 from __future__ import annotations
 

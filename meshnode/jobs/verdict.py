@@ -1,4 +1,9 @@
-"""Adds up a job's attempts, and decides from the totals whether it may restart and whether it has succeeded."""
+"""Adds up a job's attempts, and decides from the totals whether it may restart and whether it has succeeded.
+
+An attempt makes progress if it gets through more requests than any earlier one, or pays for none and runs over 1.5
+times as long. A restart during an outage is no interruption if it cost nothing. The money that was paid again is an
+estimate: the new responses that an attempt requested while recorded ones went unused.
+"""
 
 from __future__ import annotations
 

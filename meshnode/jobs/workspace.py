@@ -11,6 +11,9 @@
 
 PARENT is JOBS if that has no hidden part and nobody's files lie above it, and otherwise /var/tmp, which is also kept
 through a reboot. A workspace is always a new folder, so another user cannot prepare it.
+
+PARENT is also JOBS below /var/lib, unless it has a hidden part, and if /var/tmp is read-only. TMPDIR moves to /tmp if
+its path would exceed 40 bytes.
 """
 
 from __future__ import annotations

@@ -4,6 +4,8 @@
     strategies, registry     random, bootstrap, beam, genetic, and plugins of the group "meshnode.strategies"
     reflective               the strategy gepa, which writes instructions
     demo_groups              diverse sets of demos, from which every search starts
+    ladder, demo_sizes       choose the number of demos
+    demos                    demo selection, in which the nodes vote on the result
     typed_demos              has a worker write examples as DSPy saves them
     teacher                  collects demos for the predictors that the examples have no labels for
     verdict                  chooses a search's result from its trials and tests
@@ -15,7 +17,7 @@
     trial_runner             evaluates candidates in batches, which `evaluation.race_runner` schedules
     data_split               divides the examples by the program's inputs
     held_out, reserve        the test set's score; the part of a dollar budget that is kept for them
-    history, autosave        persist every trial and finished example
+    history                  persists every trial and finished example
     in_process               a search without a node, for `meshnode.dspy`
     optimizer                runs a strategy on a `Mesh`; `optimize` is the public API
 

@@ -5,6 +5,8 @@ first scores a sample in which each candidate gets other examples. The first suc
 
 If runs succeed with probability p, the sample misses that with probability (1 - p)^200: 1.8 % for p = 2 %. If only one
 candidate succeeds, on half of the examples, it does with at most 0.4 %.
+
+A smaller search stops only with 32 scores of 0 from at least three candidates.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Judges failures and good predictions by the scores seen so far, because a metric may have any scale. No I/O."""
+"""Judges failures and good predictions by the scores seen so far, because a metric may have any scale. No I/O.
+
+With negative scores, 0 would reward a failure. It then gets the lowest score minus the width of the range, which always
+includes 0: with scores from -5 to 5, that is -15.
+"""
 
 from __future__ import annotations
 

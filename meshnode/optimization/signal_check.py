@@ -1,4 +1,10 @@
-"""Applies the rule of `no_signal` to an optimization."""
+"""Applies the rule of `no_signal` to an optimization.
+
+The sample has as many candidates as `max_trials` allows, up to 32, or more to include every listed instruction, model
+and value. Each gets at least 8 runs. If the first candidate works, the check is free, because the race needs those runs
+anyway. It is skipped if the budget does not cover it, and for `gepa`, which learns from feedback even if all scores are
+0.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,9 @@
 
 Loopback is not an identity: other Unix users share it, and a proxy makes every client come from it. The node token
 identifies the owner. An anonymous request is trusted only while nothing suggests that anyone else uses the node.
+
+That is: reads need no credential, the mesh has no personal keys, the request names the node as localhost or by its
+address, and on Linux it comes from the node's user or root.
 """
 
 from __future__ import annotations

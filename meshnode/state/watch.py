@@ -8,6 +8,9 @@ A watch can miss changes in three cases:
     the cursor is old       the histories do not reach back to it
 
 A `CurrentWatch` makes up for a gap with the differences between what it has delivered and the state.
+
+A watch that starts before the node's first sync separates new changes from past ones by their writers' timestamps, so
+it can skip a registration, which has none.
 """
 
 from __future__ import annotations

@@ -44,7 +44,7 @@ def start_workers():
 
 
 def stop_workers():
-    run(block("stop-the-workers") + f"kubectl wait --for=delete pod {WORKERS} --timeout=180s")
+    run(block("stop-the-job-hosts") + f"kubectl wait --for=delete pod {WORKERS} --timeout=180s")
     note("the workers are gone")
 
 

@@ -54,7 +54,7 @@ def test_a_sweep_outlasts_the_time_limit(tmp_path, vendor):
 
     user(f"export OPENAI_API_KEY={KEY} OPENAI_BASE_URL={URL}\n")
     follow("start-the-server")
-    (tmp_path / "home/worker.sh").write_text(*guide_blocks("slurm", "describe-a-worker"))
+    (tmp_path / "home/worker.sh").write_text(*guide_blocks("slurm", "describe-a-job-host"))
     vendor.hold_midway(SEEDS[2:])
     follow("submit-a-sweep")
     # Slurm may send the signal up to a minute early.
@@ -64,7 +64,7 @@ def test_a_sweep_outlasts_the_time_limit(tmp_path, vendor):
     wait_until(lambda: not user("sleep 1; squeue --noheader"), "the time limit", 300)
     vendor.held.clear()
 
-    follow("start-workers")
+    follow("start-job-hosts")
     wait_until(lambda: user("sleep 1; meshnode members").count(" alive ") == 3, "the new workers")
     follow_the_readme(user)
     follow("get-the-results")

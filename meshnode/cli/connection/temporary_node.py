@@ -1,4 +1,10 @@
-"""A temporary in-process node for a command, either standalone with an app or as a client of a mesh."""
+"""A temporary in-process node for a command, either standalone with an app or as a client of a mesh.
+
+It reads the settings of the host's node, but ignores those that are meant only for that node: `accept_apps`,
+`bootstrap_expect`, `ready_file`, the HTTP credentials and an advertised port. It ignores the data directory, with the
+name and certificate, if that is in use or not writable. A client ignores all models and providers if it lacks the API
+key of any.
+"""
 
 from __future__ import annotations
 

@@ -3,6 +3,9 @@
 The node advertises an address once a member has dialed it (`reachability`). If the member can dial none, the node
 becomes outbound-only. While nobody responds it keeps its address, because an outage does not show that the address is
 wrong. If members respond only over their channels, gossip is blocked, and the node uses a relay until it works again.
+
+A relay whose UDP is blocked first moves its own members, and stays as it is if one cannot move. Two nodes alone cannot
+tell whose firewall is at fault, so the one that started later moves.
 """
 
 from __future__ import annotations

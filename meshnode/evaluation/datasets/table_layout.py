@@ -2,6 +2,8 @@
 
 No cell of the table is dropped silently. Titles and notes above the header are skipped; a header that had to be
 guessed, and a column without a name, each raise a DataWarning.
+
+A later row is preferred if it has common names such as `question`, or follows a blank row and has more filled cells.
 """
 
 from __future__ import annotations

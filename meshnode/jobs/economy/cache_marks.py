@@ -2,6 +2,15 @@
 
 Claude caches only what is marked, and charges extra for writing it, so writes must earn their cost. GPT writes every
 whole prompt anyway, at such a charge, so further marks within it are free.
+
+Marks go only where the job has repeated itself within the lifetime of the vendor's cache: on the last message that a
+request shares with an earlier one, and at the end of a continued conversation. One request writes a new prefix while
+the others wait, so that the surcharge is paid once.
+
+With Claude, a second request then goes alone, to confirm that the prefix is read. New prefixes are marked only while
+the savings, plus 1.5 % of the input's cost, cover the surcharges. GPT is told to skip its own writes once 32 prompts in
+a row were never read, until a conversation continues. That happens only on the flex tier, where a wrong guess costs no
+more than the standard price.
 """
 
 from __future__ import annotations

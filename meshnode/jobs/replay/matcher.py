@@ -1,4 +1,9 @@
-"""Finds the recorded response that a request may get, and explains why the first new request got none."""
+"""Finds the recorded response that a request may get, and explains why the first new request got none.
+
+An exact match is preferred to a masked one. If only a random code tells two requests apart, as in "look up order CODE",
+it may identify something at the server, so neither matches through a mask. A response whose original caller has not
+claimed it within a second goes to another caller of an identical request.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Builds the smallest request that shows whether a model is up."""
+"""Builds the smallest request that shows whether a model is up.
+
+A probe repeats a request that has succeeded, or else sends a short prompt without the failing request's input and
+options. Probes also distinguish one refused model from an outage of the whole account.
+"""
 
 from __future__ import annotations
 

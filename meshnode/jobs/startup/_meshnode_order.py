@@ -2,6 +2,8 @@
 
 Replayed responses arrive in another order than the recorded ones did, which would change every prompt built from them.
 The recorded order is abandoned when its next future is overdue, so an edited script cannot hang or time out on it.
+
+A future is overdue after twice its recorded time plus 3 s, or at the script's own timeout.
 """
 
 from __future__ import annotations

@@ -2,6 +2,8 @@
 
 Ollama has no route that counts tokens, and drops a conversation's oldest messages first. So a chat that may be too long
 is first sent with a marker as its oldest message, to be rendered but not run. It fits if the marker survives.
+
+A long embedding input or text completion is tested on Ollama's native route, which can be told not to cut it.
 """
 
 from __future__ import annotations

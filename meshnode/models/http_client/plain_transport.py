@@ -3,6 +3,9 @@
     idle or new connection -> one write -> parser (httptools) -> one future -> connection returns to the pool
 
 Cancelling a request closes its connection, so that the server stops generating.
+
+A server may close an idle connection just as it is reused. So if a reused one closes within 250 ms of a request,
+without a response, the request is sent once more. `benchmarks.models.http_clients` compares the CPU cost with httpx2.
 """
 
 from __future__ import annotations

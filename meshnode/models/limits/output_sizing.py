@@ -2,7 +2,28 @@
 
 Frameworks ask for a model's longest output, which costs hundreds of times more than a typical response. If such worst
 cases do not fit into a budget, a request gets the limit that its share pays for.
-Amounts are in nanodollars. The reasons for the numbers are in docs/design.md, under "Lowered output limits".
+Amounts are in nanodollars.
+
+Lowering is the last resort, because a cut response is paid for in vain, and a stream must be held back. A request keeps
+its limit in these cases, where each node that uses the budget is assumed to have as many requests as this one:
+
+    it needs at most 1/8 of what is left, and all reservations stay below half   enough remains for later requests
+    all running and waiting worst cases fit into 80 % of what is left            a caller's first waits 0.2 s for more
+    it runs alone, and fits                                                      nothing else needs the budget
+
+Otherwise the unreserved part is divided among the requests that are expected, given n concurrent ones:
+
+    n          expected   reason
+    up to 6    8n         they may be the start of a burst, or a few long answers
+    up to 32   48         under 20 times the cost, 32 fit, and each can be 13 times longer than the average
+    more       1.5n       they all fit
+
+A request waits instead of going below twice the longest recent response, or below the cost of its prompt's reservation.
+After a cut, it gets at least eight times as much.
+
+Before any response, an ample budget with short answers looks like a tight one with long answers, which could lose two
+thirds of its money to cuts. So the first requests get at least 2,048 tokens, which costs the ample budget only time.
+That minimum falls to zero over the first 32 responses.
 """
 
 from __future__ import annotations

@@ -3,6 +3,10 @@
 A text request with a maximum output reserves its worst case. Any other request reserves an estimate and can overshoot
 the budget, so these start slowly: as many as the budget covers at their worst, but at least one, plus one for each
 response that stayed within its reservation.
+
+This applies separately to each kind of request, budget and endpoint, and starts over when a response exceeds its
+reservation. Adding an output limit would bound the cost, but vendors count it against the context window and the tokens
+a minute, which breaks requests that work without it.
 """
 
 from __future__ import annotations

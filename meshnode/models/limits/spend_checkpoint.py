@@ -4,6 +4,9 @@ A checkpoint is only trusted within the same boot. A power loss can drop recent 
 entire lease counts as spent.
 
 Amounts charged for interrupted requests are also added to the spend records, so that reports match the budget.
+
+To avoid a disk write for each request, a busy node records up to an eighth of its unused lease as spent in advance, and
+corrects that within 2 s of its last response. A lease lasts about 4 s, so this error does not grow with the budget.
 """
 
 from __future__ import annotations

@@ -4,6 +4,8 @@ A *round* is one pass through retry and failover. SDKs, jobs and evaluations eac
 which would multiply the attempts. So a request is remembered by its caller and body once a round has ended with a
 billed failure. Later rounds try each endpoint once, and after `FAILURES_TO_BLAME` of them the error is repeated free
 of charge. Only a round that follows another request's success counts, so an outage blames no request.
+
+A new request gets four attempts. A job repeats it once, and then only after a successful probe, which makes 4 + 1 + 3.
 """
 
 from __future__ import annotations

@@ -6,6 +6,10 @@
 | responses | `response.completed` or `response.incomplete` |
 | messages | `message_stop` |
 | Gemini | a `finishReason` for every candidate, or a `blockReason` |
+
+An error's status follows from its code, as the vendors' SDKs list them: `image_too_large` is the request's fault, and
+so a 400. A request cannot be retried once the client has part of its response, so a stream's opening events and pings
+are held back until the first token, for five seconds at most.
 """
 
 from __future__ import annotations

@@ -2,6 +2,9 @@
 
 Each endpoint remembers the ids it has issued, and any node can query it. If no endpoint remembers an id, as after a
 restart, the request is tried on each until one accepts it. Ids reach the client unchanged.
+
+Other endpoints may accept an id because they use the same vendor account. An endpoint remembers its last 32,768 ids. A
+retrieval or a cancellation names no model, so up to 32 models are searched for it.
 """
 
 from __future__ import annotations

@@ -2,6 +2,9 @@
 
 A call or its response is sent only while little is unacknowledged, so a Raft message never queues behind much, however
 slow the link. The limits on their number leave most of the channel's capacity to the node's own requests.
+
+Raft also shares the event loop. A backlog of handlers, telemetry or writes yields it every 10 to 20 ms
+(`core.time_slice`), and a leader steps down only after about a second without a majority.
 """
 
 from __future__ import annotations

@@ -6,6 +6,8 @@ address, authenticated by the mesh key (`reconnect`). It acts on one:
     before founding             it listens briefly, and joins the sender instead
     while alone and unused      `meshnode start` restarts it with the sender as its seed
     otherwise                   it reports the split: meshes that both hold state never merge
+
+Only a node with a mesh key and a non-loopback address listens before founding, for 2.5 s.
 """
 
 from __future__ import annotations

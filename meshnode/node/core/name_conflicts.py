@@ -3,6 +3,9 @@
 A node that restarts without its data directory has a new id, and gossip lists its predecessor as alive for some more
 seconds. Whenever a member arrives under a name that is in use, its namesakes are therefore pinged. The name belongs to
 the oldest that responds, and requests to it wait for that result.
+
+They wait for at most 1 s beyond their timeout. Age is judged by the hosts' clocks, and a client never takes a name from
+a running node.
 """
 
 from __future__ import annotations

@@ -2,6 +2,9 @@
 
 An orchestrator stops the next server as soon as this one is ready. If this one has a new disk, it must first take its
 predecessor's vote, and the runs that the predecessor held must be copied again.
+
+A server that is only stopped is expected back with its disk, so its runs cause no wait. Nothing waits without a
+majority, so that all servers can restart together or in order.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""The `gepa` strategy. Each child that GEPA validates is a trial; everything between two trials is a side run."""
+"""The `gepa` strategy. Each child that GEPA validates is a trial; everything between two trials is a side run.
+
+Half of the time, a step's parent is the best trial so far. Otherwise it comes from GEPA's Pareto front: the candidates
+that are best on at least one example.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,8 @@
 """Detects changes to the module-level data that a program uses, of which each worker process has its own copy.
 
 The check is bounded: it looks at the first `MAX_VALUES` values of each variable, and at the lengths of containers.
+
+It runs after each of a worker's first 32 calls, and then after every 32nd.
 """
 
 from __future__ import annotations

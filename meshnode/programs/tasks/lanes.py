@@ -3,6 +3,10 @@
 An optimization evaluates its candidates in numbered lanes, one at a time in each. The router prefers a different model
 server for each lane, so that a candidate's prompt is computed on one server only. The lane is a suffix of the task's
 mark, which already accompanies each of the task's model requests.
+
+If all candidates ran together on all servers, their prefixes would evict each other. So an optimization runs a few at a
+time, and similar ones in succession. Under a budget it does not reorder them, because the money could run out after
+only one kind had been tried.
 """
 
 from __future__ import annotations

@@ -3,6 +3,9 @@
 Raft does not persist its commit index, so a node stores a commit hint beside its log: the index and term of the last
 entry it applied. If the log holds that entry, everything up to it is committed (log matching, §5.3). Only the state
 machine is advanced, never the Raft core, so a missing or outdated hint cannot affect consensus and needs no fsync.
+
+Nothing is recovered if the hint is missing or damaged, or if the log ends in a change to a variable, limit, API key or
+promotion that is not known to be committed. A node without a log needs a peer that knows the state.
 """
 
 from __future__ import annotations

@@ -11,6 +11,9 @@ A folder is written and verified before `state.json` refers to it. Only programs
 
 DIR may also hold the user's files. A folder is deleted only if its manifest hashes to the digest in its name, so the
 manifest is written first and deleted last.
+
+An app before the previous one is retained if any run is unfinished or resumable at the push. A later push deletes it,
+once those runs have ended and no worker has it loaded.
 """
 
 from __future__ import annotations
