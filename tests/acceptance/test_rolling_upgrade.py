@@ -1,10 +1,13 @@
-"""Rolling upgrade from the first release to the current code, with clients of every release running."""
+"""Rolling upgrades to the current code, under load from clients of earlier releases."""
 
 import json
+import os
 import subprocess
+from contextlib import closing
 
 import pytest
 
+import meshnode
 from tests.compatibility.releases import HERE, RELEASES
 from tests.compatibility.test_upgrade import Mesh
 from tests.e2e.conftest import get
@@ -12,10 +15,70 @@ from tests.support.waiting import have_voters, wait_until
 
 pytestmark = pytest.mark.timeout(600)  # starts many processes in sequence, which is slow under load
 
-NODES = 3  # at first all of the first release
+NODES = 3
+UPGRADE_FROM = RELEASES if os.environ.get("UPGRADE_FROM") == "all" else RELEASES[-1:]
 # Today's code runs beside each release, and takes over a data directory from each.
 STEPS = ((0, "e4b05fb"), (1, "today"), (2, "d75d012"), (0, "093d67c"), (2, "today"), (0, "today"))
 ROUNDS = 15  # increments required after each step
+PIPES = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
+
+
+class Servers:
+    """Three voters, at first all of one release."""
+
+    def __init__(self, mesh, release, options=()):
+        self._mesh = mesh
+        self._options = options
+        self._ready = []
+        for number in range(NODES):
+            self._ready.append(mesh.start(release, f"node-{number}", *self.seeds[:1], options=options))
+        self._wait_for_voters()
+
+    @property
+    def seeds(self):
+        return [one["gossip"] for one in self._ready]
+
+    def get(self, route):
+        return [get(one["http"], route) for one in self._ready]
+
+    def restart(self, number, release):
+        self._mesh.stop(f"node-{number}")
+        del self._ready[number]
+        self._ready.insert(number, self._mesh.start(release, f"node-{number}", *self.seeds, options=self._options))
+        self._wait_for_voters()
+
+    def are_alive(self):
+        states = [one["state"] for view in self.get("/members") for one in view if one["name"].startswith("node-")]
+        return states == ["alive"] * NODES**2
+
+    def _wait_for_voters(self):
+        wait_until(lambda: have_voters(self.get("/status"), NODES), "all to vote")
+
+
+class Holder:
+    """A client process that runs hold_and_select.py with a release's code."""
+
+    def __init__(self, mesh, release, seeds):
+        self._marker = mesh.folder / "selecting"
+        self._process = mesh.run(release, str(HERE / "hold_and_select.py"), *seeds, **PIPES)
+        mesh.processes["holder"] = self._process
+
+    def start_selection(self, label):
+        """Return once the program runs. The client writes `label` through its session when it has the demos."""
+        self._marker.unlink(missing_ok=True)
+        print(label, file=self._process.stdin, flush=True)
+        wait_until(lambda: self._marker.exists() or self._process.poll() is not None, "the selection to begin")
+
+    def result(self):
+        line = self._process.stdout.readline()
+        assert line, f"the client ended with {self._process.wait(10)}"
+        chosen = json.loads(line)
+        assert [one["answer"] == one["text"].upper() for one in chosen["demos"]] == [True, True]
+        return chosen
+
+    def end(self):
+        self._process.stdin.close()
+        assert self._process.wait(60) == 0
 
 
 class Driver:
@@ -23,8 +86,7 @@ class Driver:
 
     def __init__(self, mesh, release, seeds):
         command = (str(HERE / "drive.py"), f"driver-{release}", *seeds)
-        pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
-        self._process = mesh.processes[release] = mesh.run(release, *command, **pipes)
+        self._process = mesh.processes[release] = mesh.run(release, *command, **PIPES)
 
     def wait_for_progress(self):
         """Wait for ROUNDS more increments and one evaluation."""
@@ -46,31 +108,44 @@ class Driver:
 
 
 def test_nothing_is_lost_repeated_or_refused_while_nodes_are_upgraded(tmp_path):
-    mesh = Mesh(tmp_path)
-    try:
-        ready = [mesh.start(RELEASES[0], "node-0")]
-        ready += [mesh.start(RELEASES[0], f"node-{number}", ready[0]["gossip"]) for number in range(1, NODES)]
-
-        def wait_for_voters():
-            wait_until(lambda: have_voters((get(one["http"], "/status") for one in ready), NODES), "all to vote")
-
-        def states():
-            members = {one["name"]: one["state"] for one in get(ready[0]["http"], "/members")}
-            return [members[f"node-{number}"] for number in range(NODES)]
-
-        wait_for_voters()
-        drivers = [Driver(mesh, release, [one["gossip"] for one in ready]) for release in RELEASES]
+    with closing(Mesh(tmp_path)) as mesh:
+        servers = Servers(mesh, RELEASES[0])
+        drivers = [Driver(mesh, release, servers.seeds) for release in RELEASES]
         for driver in drivers:
             driver.wait_for_progress()
         for number, release in STEPS:
-            mesh.stop(f"node-{number}")
-            others = [one["gossip"] for one in ready if one is not ready[number]]
-            ready[number] = mesh.start(release, f"node-{number}", *others)
-            wait_for_voters()  # the drivers' progress may date from before the restart
+            servers.restart(number, release)
             for driver in drivers:
                 driver.wait_for_progress()
         for driver in drivers:
             driver.end()
-        wait_until(lambda: states() == ["alive"] * NODES, "all nodes to be alive")
-    finally:
-        mesh.close()
+        wait_until(servers.are_alive, "all nodes to be alive")
+
+
+@pytest.mark.parametrize("release", UPGRADE_FROM)
+def test_selections_and_a_session_outlast_an_upgrade_from(tmp_path, release):
+    with closing(Mesh(tmp_path)) as mesh:
+        servers = Servers(mesh, release, options=("--app", "hold_and_select:app"))
+        driver = Driver(mesh, release, servers.seeds)
+        holder = Holder(mesh, release, servers.seeds)
+        driver.wait_for_progress()
+        for number in range(NODES):
+            holder.start_selection("during")
+            servers.restart(number, "today")
+            holder.result()  # without one of its three validators, it may be decided locally
+            holder.start_selection(f"after {number}")
+            chosen = holder.result()
+            assert chosen["decided"] == "mesh", chosen["reason"]
+            held = servers.get("/variables/scheduler?consistency=linearizable")
+            assert [one["value"] for one in held] == [f"after {number}"] * NODES
+            driver.wait_for_progress()
+        driver.end()
+
+        with meshnode.connect(*servers.seeds, gossip_profile="local") as client:
+            with pytest.raises(meshnode.MeshTimeout, match="holder"), client.hold("scheduler", timeout_s=0):
+                pass
+            holder.end()
+            with client.hold("scheduler", timeout_s=60):
+                train = [{"text": f"new{number}", "answer": f"NEW{number}"} for number in range(24)]
+                chosen = client.demos.select("upper", train, k="auto", metric="same")
+            assert (chosen.decided, len(chosen.demos)) == ("mesh", 4)
