@@ -124,6 +124,12 @@ sys.exit(7)
     assert not [one for one in (KEY, "a-value-of-mine", "an-argument", "urllib.error") if one.encode() in stored]
 
 
+def test_piped_output_survives_the_stop_at_the_budget(user):
+    user.script("for number in range(5): print(ask(str(number)))")
+    stopped = user.run("meshnode exec --budget-usd 0.0034 -- python script.py")
+    assert (stopped.returncode, stopped.stdout) == (1, "answer 1\nanswer 2\nanswer 3\n")
+
+
 @pytest.mark.slow
 def test_a_command_stops_at_its_budget_and_the_printed_one_continues_it(user):
     user.script("print([ask(str(number)) for number in range(5)])")

@@ -7,6 +7,7 @@ only as a last resort: to an SDK that finds no value, and in place of a KeyError
 
 from __future__ import annotations
 
+import io
 import json
 import os
 import sys
@@ -37,7 +38,9 @@ def restore(listing: str) -> dict[str, str]:
 
 
 def install() -> None:
-    """Restore the user's base URLs, and provide the placeholders."""
+    """Restore the user's base URLs, provide the placeholders, and make stdout line-buffered."""
+    if isinstance(sys.stdout, io.TextIOWrapper):  # the SIGTERM at the budget would discard its buffer
+        sys.stdout.reconfigure(line_buffering=True)
     restore(REPLACED_VARIABLE)
     if placeholders := json.loads(os.environ.get(PLACEHOLDERS_VARIABLE, "{}")):
         _fall_back_on(placeholders)
