@@ -327,6 +327,7 @@ def test_unconfirmed_spend_is_explained_when_it_stops_a_run(user, command):
     done = user.run(f"meshnode {command} script.py")
     assert done.returncode == 1
     assert "is unconfirmed: it was reserved for calls whose usage never arrived" in done.stderr
+    assert "besides the reported cost, " in done.stderr
 
 
 @pytest.mark.slow
