@@ -28,7 +28,7 @@ import threading
 import time
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from itertools import islice
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, SupportsFloat, TypeVar
 from weakref import ref
 
 from consensus.machines.composite import Result
@@ -232,6 +232,10 @@ class Variables:
         With `current`, the watch begins with each variable's latest change, and catches up after a gap, removals
         included. A dict that is built from it therefore ends equal to the state.
         """
+        if name is not None and not isinstance(name, str):
+            raise InvalidInput(f"a watch takes one name, not {name!r:.50}; omit it to watch all variables")
+        if after is not None and not isinstance(after, SupportsFloat):
+            raise InvalidInput(f"after must be a version number, such as `change.version`, not {after!r:.50}")
         if current and after is not None:
             raise InvalidInput("a watch begins either with the current values or after a version; give only one")
         self._check_backend()

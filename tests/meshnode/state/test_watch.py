@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from meshnode.errors import InvalidInput
 from meshnode.state import watch as watching
 from meshnode.state.variables import Variables
 from tests.meshnode.instant_state import InstantState
@@ -132,3 +133,9 @@ async def test_slow_reader_drops_old_changes_and_reports_the_gap(monkeypatch: py
     assert summarize(rest) == [("set", value, None) for value in range(21, 30)]
     await variables.set("n", 30)
     assert summarize([await anext(watch)]) == [("set", 30, None)]
+
+
+@pytest.mark.parametrize("arguments", [{"name": ["n", "m"]}, {"name": ("n", "m"), "current": True}, {"after": "5"}])
+async def test_arguments_of_the_wrong_type_are_rejected(sleeper: Sleeper, arguments: dict[str, Any]) -> None:
+    with pytest.raises(InvalidInput):
+        sleeper.variables.watch(**arguments)
