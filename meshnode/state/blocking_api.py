@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import sys
-from collections.abc import Iterator, Mapping
-from contextlib import ExitStack, contextmanager, suppress
+from collections.abc import Mapping
+from contextlib import ExitStack, suppress
 from types import TracebackType
 from typing import Any, TypeVar
 
@@ -13,7 +13,7 @@ from meshnode.core.runtime.loop_thread import Runner as Runner
 from meshnode.core.runtime.loop_thread import call_now
 from meshnode.core.runtime.streams import BlockingStream
 from meshnode.core.task_context import SESSION_SETTING
-from meshnode.errors import Closed
+from meshnode.errors import Closed, InvalidInput
 from meshnode.mesh import Consistency
 from meshnode.state.hold import Hold, HolderSession
 from meshnode.state.sessions import Session
@@ -162,16 +162,30 @@ class BlockingHolderSession(BlockingSession):
         self.token = session.token
 
 
-@contextmanager
-def holding(run: Runner, hold: Hold) -> Iterator[BlockingHolderSession]:
-    """Wait for a name, and hold it within the block."""
-    try:
-        session = BlockingHolderSession(run, run(hold.acquire()))
-    except BaseException:
-        with suppress(Closed):  # Ctrl-C may come just as the name is granted
-            run(call_now(hold.abandon))
-        raise
-    with ExitStack() as stack:
-        stack.push(session)
-        session._activate()
-        yield session
+class BlockingHold:
+    """A single-use context manager that waits for a name, and holds it within the block."""
+
+    def __init__(self, run: Runner, hold: Hold) -> None:
+        self._run = run
+        self._hold = hold
+        self._block = ExitStack()
+
+    def __enter__(self) -> BlockingHolderSession:
+        try:
+            session = BlockingHolderSession(self._run, self._run(self._hold.acquire()))
+        except InvalidInput:  # nothing was acquired, and an earlier entry may still hold the name
+            raise
+        except BaseException:
+            with suppress(Closed):  # Ctrl-C may come just as the name is granted
+                self._run(call_now(self._hold.abandon))
+            raise
+        with ExitStack() as stack:
+            stack.push(session)
+            session._activate()
+            self._block = stack.pop_all()
+        return session
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        self._block.__exit__(kind, error, traceback)

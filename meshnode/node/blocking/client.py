@@ -49,7 +49,7 @@ from meshnode.programs.import_guard import refuse_while_loading
 from meshnode.runs import StoredRun
 from meshnode.server.loopback_gateway import loopback_gateway
 from meshnode.server.mesh_runs import MeshRuns
-from meshnode.state.blocking_api import BlockingHolderSession, BlockingSession, BlockingVariables, holding
+from meshnode.state.blocking_api import BlockingHold, BlockingHolderSession, BlockingSession, BlockingVariables
 from meshnode.state.replication.messages import LocateLeader
 from meshnode.storage.remote import RemoteRuns
 from meshnode.storage.runs import LAST, Run
@@ -225,7 +225,7 @@ class BlockingMesh:
 
         Blocking code cannot be canceled, so the block must read `session.alive`.
         """
-        return holding(self._run, self._node.hold(name, ttl_s=ttl_s, timeout_s=timeout_s))
+        return BlockingHold(self._run, self._node.hold(name, ttl_s=ttl_s, timeout_s=timeout_s))
 
     def slots(self) -> int:
         """Return how many programs the mesh can run concurrently: a good thread count for `dspy.Evaluate`.

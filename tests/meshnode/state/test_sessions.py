@@ -215,3 +215,19 @@ async def test_blocking_code_holds_a_name_and_watches_its_holder(nodes: Nodes) -
             assert not second.alive
 
     await asyncio.to_thread(work)
+
+
+async def test_entering_a_blocking_hold_again_is_rejected_and_keeps_the_holder(nodes: Nodes) -> None:
+    founder = await nodes.start("n1")
+
+    def work() -> None:
+        with meshnode.connect(founder.ready["gossip"]) as mesh:
+            lock = mesh.hold("scheduler")
+            with lock as session:
+                with pytest.raises(meshnode.InvalidInput, match="only once"), lock:
+                    pass
+                assert session.alive
+            with pytest.raises(meshnode.InvalidInput, match="only once"), lock:
+                pass
+
+    await asyncio.to_thread(work)
