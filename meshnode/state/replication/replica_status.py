@@ -80,7 +80,7 @@ class ReplacementDetector:
             return
         self.is_detached, self._replica.is_aside = located is not None, is_replaced
         if is_replaced:
-            log.warning("this node was replaced while offline; following the current replicas")
+            log.warning("this node stopped being a Raft replica while offline; it now follows the current ones")
         elif self.is_detached:
             log.warning("the leader does not reach this node; following the other replicas")
         else:
