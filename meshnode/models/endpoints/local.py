@@ -72,6 +72,8 @@ class Endpoint:
         self._capacity: ServerCapacity | None = None
         self._breaker = Breaker(opened=self._failed)
         self._probe_task: asyncio.Task[None] | None = None
+        self._first_probe_delay_s = PROBE_DELAY_S
+        self._answered_at_failure = 0
         self._version = 0
         self._issued = IssuedIds()
         rules = (settings.default_params, settings.forced_params, settings.dropped_params, settings.max_output_tokens)
@@ -253,8 +255,13 @@ class Endpoint:
             self._probe_task = asyncio.get_running_loop().create_task(self._probe())
 
     async def _probe(self) -> None:
+        # A server can pass health checks and fail every request, which may be billed. Only a success ends the backoff.
+        if self.statistics.answered != self._answered_at_failure:
+            self._answered_at_failure = self.statistics.answered
+            self._first_probe_delay_s = PROBE_DELAY_S
         is_reachable = health_check_of(self._provider)
-        pause_s = MAX_PROBE_DELAY_S if is_reachable is None else PROBE_DELAY_S
+        pause_s = MAX_PROBE_DELAY_S if is_reachable is None else self._first_probe_delay_s
+        self._first_probe_delay_s = backoff_delay(self._first_probe_delay_s, MAX_PROBE_DELAY_S)
         while self._breaker.is_open:
             await asyncio.sleep(pause_s)
             pause_s = backoff_delay(pause_s, MAX_PROBE_DELAY_S)
