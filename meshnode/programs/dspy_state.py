@@ -58,8 +58,9 @@ def is_ignored(demo: Mapping[str, Any], predictors: Sequence[Predictor]) -> bool
 
 
 def for_display(demo: Mapping[str, Any], inputs: Collection[str]) -> dict[str, Any]:
-    """Return a demo with these inputs first, as a predictor's part has them, and without base64 or DSPy's mark."""
-    names = sorted(demo, key=lambda name: name not in inputs)
+    """Return a demo with these inputs first, or the predictors that have one, and without base64 or DSPy's mark."""
+    readers = {name for name, part in demo.items() if isinstance(part, dict) and not part.keys().isdisjoint(inputs)}
+    names = sorted(demo, key=lambda name: (name not in inputs, name not in readers))
     return {name: with_media_named(demo[name]) for name in names if name != AUGMENTED or demo[name] is not True}
 
 

@@ -158,3 +158,9 @@ def test_the_dspy_report_aligns_a_long_label():
     kind = TradeOff(**dict.fromkeys(TradeOff.__struct_fields__) | {"score": 80.0, "examples": 5})
     first, second = str(Report(held_out=None, kinds={"nearest examples": kind})).splitlines()
     assert first.index("none") == second.index("80.00")
+
+
+def test_a_demo_of_several_predictors_starts_with_the_programs_input(capsys):
+    demo = {"act": {"summary": "long " * 100}, "classify": {"email": "hello", "kind": "other"}}
+    report_selection(selection(1, demos=[demo], inputs=["email"]), None, as_json=False)
+    assert '{"classify": {"email": "hello", "kind": "other"}, "act"' in capsys.readouterr().out
