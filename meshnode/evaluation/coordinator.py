@@ -550,6 +550,7 @@ class Evaluation:
         name = self._nodes.names[node]
         if pending.node_errors and pending.reply.error is None:
             self._warn_of_failing_nodes(pending.node_errors, name)
+        pending.node_errors.clear()  # a success after an outage says nothing about the nodes that failed during it
         self._rows.ran(pending.reply.version, name)
         self._scorer.score(index, pending.example, pending.reply, pending.prediction, name)
 

@@ -294,3 +294,28 @@ async def test_failure_on_all_nodes_fails_each_row_without_retries() -> None:
     assert {row.error.type for row in result.results if row.error} == {"LMAuthError"}
     assert result.failed == 60
     assert sum(sum(node.seen.values()) for node in nodes) <= 62
+
+
+async def test_no_node_is_blamed_for_an_outage_of_all() -> None:
+    class LMServerError(Exception):
+        """Mimics DSPy's exception."""
+
+    reasons: list[str] = []
+
+    def recovers(example: dict[str, Any]) -> Any:
+        if not any("waiting out an outage" in reason for reason in reasons):
+            raise LMServerError("the server closed the connection")
+        return double(example)
+
+    mesh, _ = mesh_of(3, recovers)
+    with structlog.testing.capture_logs() as logs:
+        result = await evaluate(
+            as_mesh(mesh),
+            "qa",
+            examples(3),
+            distributed=True,
+            wait_out_outages=True,
+            on_progress=lambda progress: reasons.append(progress.waiting or ""),
+        )
+    assert result.failed == 0
+    assert not [entry["event"] for entry in logs if "fails where" in entry["event"]]
