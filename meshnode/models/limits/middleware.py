@@ -219,6 +219,9 @@ class _LimitedBackend:
                 if usage.estimated:
                     cost = max(cost, admission.charge.if_lost if is_lost else self._unreported_cost(admission, usage))
                 risk, estimate = admission.risk, admission.estimate
+                if risk in ("media", "hidden input") and counted is usage:
+                    # Unused output would hide the excess, which a request with a lower output limit must reserve too.
+                    estimate = min(estimate, self._reservations.visible_cost(admission.profile, usage.completion))
                 self._reservations.learn(clock(), risk, estimate=estimate, reserved=reserved, cost=cost)
         self._spending.record(self._name, call.origin, counted, cost, is_confirmed=not usage.estimated)
         self._control.release(admission, self._estimator.counted(counted), cost or 0)

@@ -55,6 +55,10 @@ class Reservations:
         """Return the highest cost that the request itself indicates."""
         return self._cost(profile, self._prompt(profile), self._estimator.longest_output(profile))
 
+    def visible_cost(self, profile: RequestProfile, output: int) -> int:
+        """Return the estimate of a request whose number of output tokens is known."""
+        return self._cost(profile, self._prompt(profile), output)
+
     def if_lost(self, profile: RequestProfile, estimate: int) -> int:
         """Return the part of a request's estimate to charge if a crash loses its response."""
         output = self._estimator.generous_output

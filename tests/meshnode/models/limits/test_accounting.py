@@ -300,3 +300,17 @@ async def test_a_background_response_is_charged_its_usage_when_it_ends() -> None
 def test_media_is_not_sized_as_text(api_format: Form, body: dict[str, Any]) -> None:
     profile = profile_of(Call("m", api_format, json.dumps(body).encode()))
     assert (profile.media_tokens, profile.text_bytes < 100) == (1600, True)
+
+
+@pytest.mark.parametrize("limit", [{}, {"max_output_tokens": 4000}])
+async def test_unused_output_does_not_hide_the_cost_of_a_search(limit: dict[str, int]) -> None:
+    body = {"id": "r", "status": "completed", "output": [], "usage": {"input_tokens": 15_000, "output_tokens": 100}}
+    async with (
+        Stub(whole(200, body)) as stub,
+        mesh({"m": {"base": stub.base, **PRICED, "budget_usd": 0.08}}) as (node,),
+    ):
+        search = {"tools": [{"type": "web_search"}]}
+        requests = [call("responses", **search, **limit)] * 2 + [call("responses", **search, max_output_tokens=100)] * 2
+        for request in requests:
+            await node.models.ask(request)
+        assert spent_usd(node) == pytest.approx(2 * 0.031)
