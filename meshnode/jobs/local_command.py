@@ -27,6 +27,7 @@ _FROM_TERMINAL = (signal.SIGINT, signal.SIGQUIT)  # which a terminal sends to it
 _FORWARDED = (*_FROM_TERMINAL, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
 _INTERRUPTING = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 _PR_SET_PDEATHSIG = 1  # prctl(2)
+_RESET_COLORS_AND_CURSOR = b"\x1b[0m\x1b[?25h"
 
 
 class LocalCommand:
@@ -80,7 +81,7 @@ class LocalCommand:
             except asyncio.CancelledError:
                 await asyncio.to_thread(_stop, process, variables[GATEWAY_VARIABLE])
                 if terminal is not None and modes is not None and _is_foreground(terminal):
-                    termios.tcsetattr(terminal, termios.TCSADRAIN, modes)  # it may have left the terminal raw
+                    _restore_terminal(terminal, modes)
                 raise
         self.signal, code = (-code, 128 - code) if code < 0 else (None, code)
         self.ending = Ending(code, f"the command exited with {code}" if code else "")
@@ -140,6 +141,15 @@ def _modes_of(terminal: int | None) -> list[int | list[bytes | int]] | None:
     with suppress(termios.error):
         return None if terminal is None or not _is_foreground(terminal) else termios.tcgetattr(terminal)
     return None
+
+
+def _restore_terminal(terminal: int, modes: list[int | list[bytes | int]]) -> None:
+    """Undo what a stopped prompt or progress display leaves: raw mode, a hidden cursor and an unfinished line."""
+    termios.tcsetattr(terminal, termios.TCSADRAIN, modes)
+    if os.isatty(1) or os.isatty(2):
+        reset = b"" if os.environ.get("TERM") == "dumb" else _RESET_COLORS_AND_CURSOR
+        with suppress(OSError):
+            os.write(terminal, reset + b"\n")
 
 
 def _forward(started: Sequence[subprocess.Popen[bytes]], number: int, terminal: int | None) -> None:

@@ -299,6 +299,22 @@ except KeyboardInterrupt:
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize(("term", "expected"), [("xterm", b"\x1b[0m\x1b[?25h\r\n"), ("dumb", b"\r\n")])
+def test_a_stop_at_the_budget_shows_the_cursor_and_ends_the_line(user, term, expected):
+    user.script(r"print('\x1b[?25lSearching...', end='', flush=True); ask('one'); ask('two'); ask('three')")
+    ours, theirs = pty.openpty()
+    line = "setsid --ctty --wait meshnode exec --budget-usd 0.002 -- python script.py"
+    process = user.start(line, user.exported | {"TERM": term}, stdin=theirs, stdout=theirs, stderr=theirs)
+    seen = b""
+    while b"--reuse" not in seen:
+        assert select.select([ours], [], [], 60)[0], seen
+        seen += os.read(ours, 1000)
+    assert process.wait(60) == 1
+    os.close(ours), os.close(theirs)
+    assert b"Searching..." + expected + b"meshnode: run" in seen
+
+
+@pytest.mark.slow
 def test_a_delay_by_the_budget_is_announced_while_it_lasts(user):
     user.script("import concurrent.futures as f; print(len(list(f.ThreadPoolExecutor(3).map(ask, ['slowly'] * 3))))")
     process = user.start("meshnode exec --budget-usd 0.0035 -- python script.py")
