@@ -59,14 +59,15 @@ _Reply: TypeAlias = JoinResponse | JoinRejection | None
 class Refused(Exception):
     """A join through one seed failed. `final`: retrying cannot help. `joiner`: the seed's id, if it is joining too.
 
-    redirect: the address of a member to try instead.
+    redirect: the address of a member to try instead. hint: the likely cause, if the seed did not respond.
     """
 
-    def __init__(self, reason: str, *, final: bool, joiner: str = "", redirect: str = "") -> None:
+    def __init__(self, reason: str, *, final: bool, joiner: str = "", redirect: str = "", hint: str = "") -> None:
         super().__init__(reason)
         self.final = final
         self.joiner = joiner
         self.redirect = redirect
+        self.hint = hint
 
 
 class IdentityInUse(Exception):
@@ -117,7 +118,7 @@ class SeedJoiner(msgspec.Struct):
             if len(self.rejecting) == len(others) or loop.time() + backoff >= deadline:
                 if earlier and loop.time() >= deadline:
                     reasons = earlier  # the deadline cut this round short, so it saw only timeouts
-                message = "; ".join(f"{seed}: {reasons[seed]}" for seed in seeds)
+                message = _describe_failures(seeds, reasons)
                 raise JoinError(f"cannot join through any seed ({message}){self._missing(reasons)}")
             await asyncio.sleep(backoff)
             backoff = backoff_delay(backoff, _BACKOFF_MAX_S)
@@ -314,9 +315,10 @@ class SeedJoiner(msgspec.Struct):
             message = f"the node at {seed} runs without a key; start both nodes with the same key, or both without"
         else:
             hint = self._timeout_hint(mechanism, address)
+            message = f"no answer from {seed}; {hint}"
             if self.network is not None and not _is_loopback(address):
-                hint += f" If so, allow outgoing TCP to port {port}"
-            return Refused(f"no answer from {seed}; {hint}", final=False)
+                message += f" If so, allow outgoing TCP to port {port}"
+            return Refused(message, final=False, hint=hint)
         self._silent[address] = Refused(message, final=True)
         return self._silent[address]
 
@@ -341,6 +343,18 @@ class SeedJoiner(msgspec.Struct):
         # Without --bind a node listens on loopback only.
         bound = "" if _is_loopback(address) else " with --bind 0.0.0.0"
         return f"is a node with the same mesh key running there{bound}, and do both clocks agree?"
+
+
+def _describe_failures(seeds: Sequence[str], reasons: dict[str, Exception]) -> str:
+    """Return each seed's failure, without repeating a hint."""
+    parts: list[str] = []
+    hints: set[str] = set()
+    for seed in seeds:
+        reason = reasons[seed]
+        hint = reason.hint if isinstance(reason, Refused) else ""
+        parts.append(f"{seed}: no answer" if hint and hint in hints else f"{seed}: {reason}")
+        hints.add(hint)
+    return "; ".join(parts)
 
 
 def answer_join(

@@ -219,6 +219,14 @@ async def test_a_slow_member_answers_pings_on_the_coordination_channel(monkeypat
         await until(lambda: mesh.answered.count(ChannelPing) >= 4, "answers to pings")
 
 
+async def test_silent_seeds_share_their_advice() -> None:
+    async with Mesh() as mesh:
+        with silent_seed() as (_, first), silent_seed() as (_, second), pytest.raises(JoinError) as caught:
+            await mesh.start("a", first, second, timeout_s=0.5)
+    assert str(caught.value).count("is a node running there?") == 1
+    assert f"{second}: no answer" in str(caught.value)
+
+
 async def test_an_unreachable_seed_is_named_with_the_reason() -> None:
     async with Mesh() as mesh:
         with silent_seed() as (_, nobody):
