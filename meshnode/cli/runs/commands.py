@@ -85,7 +85,7 @@ def list_runs(limit: int, url: str | None, node: MeshConnection, as_json: bool) 
         if (interrupted := next(filter(resume_hint, found), None)) is not None:
             print_status(f"to resume {interrupted.run_id}, {resume_hint(interrupted)}")
     elif node.is_explicit or (url is None and load_saved_mesh() is not None):
-        print_status("this mesh has no stored runs")
+        print_status("no reachable host of this mesh has stored runs")
     else:
         from meshnode.core.text.redaction import hide_in_text
         from meshnode.storage import default_url

@@ -11,6 +11,7 @@ from click.testing import CliRunner
 from meshnode.cli.apps.gossip import query
 from meshnode.cli.common.output import print_waiting
 from meshnode.cli.connection import http_client
+from meshnode.cli.runs.commands import list_runs
 from meshnode.cli.runs.control import resume
 from meshnode.cli.variables.commands import variables
 from meshnode.recovery import Reason
@@ -51,3 +52,10 @@ def test_resuming_without_a_node_names_the_way_to_continue_an_exec(monkeypatch, 
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     error = CliRunner().invoke(resume, ["abc123"], standalone_mode=False).exception
     assert (error.reason, "--reuse abc123" in str(error)) == (Reason.NO_LOCAL_NODE, True)
+
+
+def test_an_empty_run_list_speaks_only_for_reachable_hosts(monkeypatch) -> None:
+    monkeypatch.setattr("meshnode.cli.runs.commands.newest_runs", lambda *_: [])
+    monkeypatch.setattr("meshnode.cli.runs.commands.load_saved_mesh", object)
+    done = CliRunner().invoke(list_runs)
+    assert "no reachable host" in done.output
