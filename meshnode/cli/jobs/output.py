@@ -281,6 +281,8 @@ def _print_result(result: Mapping[str, Any], saved: Mapping[str, Path] | None) -
             print_status(f"from earlier attempts: {', '.join(earlier[:5])}{', …' if len(earlier) > 5 else ''}")
         if saved is None:
             print_status(f"save them with `meshnode runs wait {result['run']} --out DIR`")
+    elif saved is not None and result["status"] == "done":
+        print_status(f"the job has no files to save; `meshnode logs {result['run']}` prints its output")
 
 
 def _spend(result: Mapping[str, Any]) -> str | None:

@@ -36,3 +36,10 @@ def test_reuse_is_advised_only_for_a_job_with_responses(monkeypatch, capsys, cou
     with pytest.raises(click.exceptions.Exit), click.Context(click.Command("wait")):
         output.wait_for_job(status, MeshConnection(), None, as_json=True)
     assert ("--reuse r1" in capsys.readouterr().err) == bool(counts)
+
+
+@pytest.mark.parametrize("saved", [None, {}])
+def test_out_reports_that_there_is_nothing_to_save(capsys, saved):
+    result = {"run": "r1", "status": "done", "exit_code": 0, "host": "a", "seconds": 1, "attempts": 1, "spent_usd": 0}
+    output.finish_job(result | {"files": [], "replay": msgspec.to_builtins(ReplayReport())}, saved, "", as_json=False)
+    assert ("`meshnode logs r1`" in capsys.readouterr().err) == (saved is not None)
