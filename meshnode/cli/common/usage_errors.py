@@ -47,4 +47,7 @@ def _suggest_command(typed: str, group: click.Group, context: click.Context) -> 
         inner = group.get_command(context, name)
         if isinstance(inner, click.Group) and typed in inner.list_commands(context):
             return f"did you mean '{context.command_path} {name} {typed}'?"
+    root = context.find_root()
+    if isinstance(root.command, click.Group) and typed in root.command.list_commands(root):
+        return did_you_mean(typed, names) or f"did you mean '{root.command_path} {typed}'?"
     return did_you_mean(typed, [*names, "help", *(flag for option in group.params for flag in option.opts)])

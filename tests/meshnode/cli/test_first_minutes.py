@@ -46,6 +46,7 @@ async def test_init_quotes_the_folder_in_its_hint(meshnode: CommandLine) -> None
     [
         (("evaluate", "sums", "dev.jsonl"), "did you mean 'eval'?"),
         (("cancel", "last"), "did you mean 'meshnode runs cancel'?"),
+        (("runs", "logs", "last"), "did you mean 'meshnode logs'?"),
         (("vars", "regster", "x"), "did you mean 'register'?"),
         (("ask", "small", " "), "no question given"),
         (("eval", "sums", "dev.jsonl"), "specify how answers are scored, for example --metric exact"),
