@@ -31,8 +31,7 @@ async def test_a_killed_search_pays_only_for_requests_in_flight(vendor_job):  # 
         await whole(200, model.response_to(request.path, request.json))(request, write)
 
     start = "\n".join(SCRIPT.splitlines()[:-6])
-    options = "exact_match, reflection_lm=dspy.LM('openai/gpt-4o'), max_trials=5)"
-    end = OPTIMIZE.replace("exact_match)", options).replace("[:60]", "[2:]").replace("[60:]", "[:2]")
+    end = OPTIMIZE.replace("[:60]", "[2:]").replace("[60:]", "[:2]")
     script, server = start + MORE_TICKETS + with_signal(end), vendor_job.server
     server.answer_by(respond)
     async with vendor_job.attempt() as gateway:
