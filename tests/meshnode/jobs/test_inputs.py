@@ -6,6 +6,7 @@ import pytest
 
 from meshnode.errors import InvalidInput
 from meshnode.jobs import api
+from meshnode.jobs.exported_variables import named_variables
 from meshnode.jobs.request import package
 from meshnode.shipping import project_cache
 from meshnode.shipping.active_environment import ActiveEnvironment
@@ -131,3 +132,10 @@ def test_a_dropped_build_or_extra_is_named(tmp_path):
 def test_an_ignored_path_in_a_setting_gets_a_warning(project):
     warnings = package(["job.py"], write_files(project, {".env": "INPUT=data/a"}), {}).warnings
     assert any(one.startswith("INPUT names data/a, which is excluded; to send it, add !data/ ") for one in warnings)
+
+
+def test_opt_outs_from_telemetry_are_passed_although_the_project_does_not_name_them(project, monkeypatch):
+    opt_outs = {"OPENAI_AGENTS_DISABLE_TRACING": "1", "DO_NOT_TRACK": "true", "ANONYMIZED_TELEMETRY": "False"}
+    others = {"LANGSMITH_TRACING": "true", "OTEL_SDK_DISABLED": "false", "TRACING_URL": "http://a", "DISABLE_X": "1"}
+    monkeypatch.setattr(os, "environ", opt_outs | others)
+    assert named_variables(project, ["job.py"], ["job.py"]) == opt_outs
