@@ -48,7 +48,8 @@ def round_view(program: str) -> Iterator[Callable[[dict[str, Any]], None]]:
                 print_once(f"{program}: {progress['waiting']}")
             return
         current = RoundProgress(**progress["round"])
-        quarter = 4 * current.scored // max(1, current.candidates) if current.phase == "commitments" else 0
+        is_scoring = current.phase in ("commitments", "local") and current.candidates > 0
+        quarter = 4 * current.scored // current.candidates if is_scoring else None
         stage = f"{current.phase} {bool(current.reason)} {quarter}"
         reason = _VARYING_WORD.sub("", current.reason)
         if is_terminal:

@@ -120,6 +120,8 @@ def describe(progress: RoundProgress) -> str:
                 progress.reason
                 or f"decided by the mesh: {progress.result[:16]}, certificate {progress.certificate[:16]}"
             )
+        case "local" if progress.candidates:
+            return f"selecting locally: {progress.scored / progress.candidates:.0%} scored{note}"
         case "local":
             return f"selecting locally: {progress.reason}"
     return f"over: {progress.reason}"
