@@ -79,6 +79,9 @@ def report_selection(found: dict[str, Any], out: Path | None, *, as_json: bool) 
     finally:  # a file that cannot be written must not lose the result
         print_selection(found, as_json=as_json, is_brief=True, file=written)
     print_warnings(found)
+    absent = (found.get("spent") or {}).get("lacks")
+    if absent:
+        print_status(f"the spend may lack the last calls of {', '.join(absent)}, which could not be reached")
     if not has_result:
         raise MeshError("no demo was selected; give more examples, or raise --deadline")
     if found["proof"] is None:

@@ -164,3 +164,11 @@ def test_a_demo_of_several_predictors_starts_with_the_programs_input(capsys):
     demo = {"act": {"summary": "long " * 100}, "classify": {"email": "hello", "kind": "other"}}
     report_selection(selection(1, demos=[demo], inputs=["email"]), None, as_json=False)
     assert '{"classify": {"email": "hello", "kind": "other"}, "act"' in capsys.readouterr().out
+
+
+def test_a_lower_bound_on_the_spend_names_the_lost_node(capsys):
+    spent = {"usd": 0.16, "calls": 2, "prompt_tokens": 90, "completion_tokens": 10, "lacks": ["host-b"]}
+    report_selection(selection(4, spent=spent), None, as_json=False)
+    printed = capsys.readouterr()
+    assert "at least 0.16 USD" in printed.out
+    assert printed.err.count("the spend may lack the last calls of host-b, which could not be reached") == 1
