@@ -391,8 +391,8 @@ class RunHandle:
         run, resume = f"run {record.run_id}", f"meshnode runs resume {record.run_id}"
         if record.status == "failed":
             return MeshError(
-                f"{run} failed: {record.reason}; to change its options, data or submitted code, start a new run; "
-                f"after any other fix, continue with `{resume}`"
+                f"{run} failed: {record.reason.rstrip('.')}; to change its options, data or submitted code, "
+                f"start a new run; after any other fix, continue with `{resume}`"
             )
         pause = pause_of(record, (await self._stored_status()).pause if record.reason else None)
         if pause is None:

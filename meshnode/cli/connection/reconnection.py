@@ -26,7 +26,8 @@ def pause_before_retry(connection: MeshConnection, error: Exception, last_contac
     if connection.is_cluster_removed:
         raise MeshError("the local cluster was removed; `meshnode runs list` shows what it had stored") from None
     if time.monotonic() - last_contact_at > RECONNECT_S:
-        raise MeshError(f"{error}; the run is unaffected, wait for it on another --node") from None
+        advice = "on another host or --node, find it with `meshnode runs list`, and use `meshnode runs wait RUN`"
+        raise MeshError(f"{error}; the run is unaffected: {advice}") from None
     time.sleep(RETRY_S)
 
 
