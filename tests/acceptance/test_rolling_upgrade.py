@@ -19,6 +19,7 @@ NODES = 3
 UPGRADE_FROM = RELEASES if os.environ.get("UPGRADE_FROM") == "all" else RELEASES[-1:]
 # Today's code runs beside each release, and takes over a data directory from each.
 STEPS = ((0, "e4b05fb"), (1, "today"), (2, "d75d012"), (0, "093d67c"), (2, "today"), (0, "today"))
+NEED_FOUR_VALIDATORS = RELEASES[:2]
 ROUNDS = 15  # increments required after each step
 PIPES = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
 
@@ -122,6 +123,7 @@ def test_nothing_is_lost_repeated_or_refused_while_nodes_are_upgraded(tmp_path):
         wait_until(servers.are_alive, "all nodes to be alive")
 
 
+@pytest.mark.timeout(900)  # during a selection, a node of 0.3.0 or 0.4.0 can take its whole drain timeout to stop
 @pytest.mark.parametrize("release", UPGRADE_FROM)
 def test_selections_and_a_session_outlast_an_upgrade_from(tmp_path, release):
     with closing(Mesh(tmp_path)) as mesh:
@@ -135,7 +137,7 @@ def test_selections_and_a_session_outlast_an_upgrade_from(tmp_path, release):
             holder.result()  # without one of its three validators, it may be decided locally
             holder.start_selection(f"after {number}")
             chosen = holder.result()
-            assert chosen["decided"] == "mesh", chosen["reason"]
+            assert chosen["decided"] == "mesh" or release in NEED_FOUR_VALIDATORS, chosen["reason"]
             held = servers.get("/variables/scheduler?consistency=linearizable")
             assert [one["value"] for one in held] == [f"after {number}"] * NODES
             driver.wait_for_progress()

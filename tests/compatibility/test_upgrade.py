@@ -15,6 +15,8 @@ from tests.e2e.conftest import get
 from tests.meshnode.cluster.security.parts import certify, new_authority
 from tests.support.waiting import wait_until
 
+STOP_TIMEOUT_S = 150  # the grace period that the manual advises
+
 
 class Mesh:
     """Processes of all releases, and of today's code, in one folder."""
@@ -48,7 +50,7 @@ class Mesh:
 
     def stop(self, name):
         self.processes[name].terminate()
-        assert self.processes[name].wait(60) == 0, (self.folder / f"{name}.log").read_text()
+        assert self.processes[name].wait(STOP_TIMEOUT_S) == 0, (self.folder / f"{name}.log").read_text()
 
     def close(self):
         for process in self.processes.values():
