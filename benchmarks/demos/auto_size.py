@@ -1,9 +1,10 @@
-"""Test scores of `demos.select(k="auto")` on SmolLM2-360M, beside DSPy's default random search and `LabeledFewShot`.
+"""Test scores of `demos.select(k="auto")` on SmolLM2-360M, beside three of DSPy's optimizers.
 
     python -m benchmarks.demos.auto_size DATA [--tasks trec clinc40] [--seeds 201 202] [--methods none auto]
 
-DATA is as for `real_model`. Each method only chooses demos; the same code then tests them, with the same prompt,
-decoding and metric. Needs torch, safetensors and tokenizers<1, and about a CPU-hour for each seed.
+They are its default random search, `LabeledFewShot` and `KNNFewShot`. DATA is as for `real_model`. Each method returns
+a DSPy program, and all are tested with the same prompt, decoding and metric. Needs torch, transformers, safetensors
+and tokenizers<1, and one to two CPU-hours for each seed.
 """
 
 from __future__ import annotations
@@ -15,14 +16,17 @@ import io
 import json
 from collections import defaultdict
 from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from statistics import fmean
 
 import dspy
 
 from benchmarks.demos import label_app
-from benchmarks.demos.baselines import VALIDATION, accuracy
-from benchmarks.demos.plain_prompt import SIGNATURE, PlainPrompt, dspy_examples, plain_examples
-from benchmarks.demos.public_tasks import INSTRUCTIONS, LABELS, MANY_LABELS, Example, Problem, sample
+from benchmarks.demos.baselines import VALIDATION, K
+from benchmarks.demos.dspy_peers import knn_few_shot
+from benchmarks.demos.plain_prompt import SIGNATURE, PlainPrompt, dspy_examples
+from benchmarks.demos.public_tasks import INSTRUCTIONS, LABELS, MANY_LABELS, Problem, sample
 from benchmarks.demos.real_model import TIMEOUT_S, ModelServer, cells, means, paired, serving, three_nodes
 from benchmarks.demos.small_model import SmallModel
 from meshnode.core.logs import configure_logs
@@ -30,7 +34,7 @@ from meshnode.evaluation.metrics import exact
 
 MODEL = "HuggingFaceTB/SmolLM2-360M-Instruct"
 TASKS = (*LABELS, *MANY_LABELS, *INSTRUCTIONS)
-SEEDS = (201,)
+SEEDS = (202,)
 TRAIN = 160
 TEST = 100
 LABELED_DEMOS = 64
@@ -38,41 +42,46 @@ LABELED_DEMOS = 64
 Row = dict[str, float]
 
 
-async def no_demos(_problem: Problem) -> list[Example]:
-    return []
+async def no_demos(_problem: Problem) -> dspy.Predict:
+    return dspy.Predict(SIGNATURE)
 
 
-async def random_search(problem: Problem) -> list[Example]:
+async def random_search(problem: Problem) -> dspy.Predict:
     def metric(example: dspy.Example, prediction: dspy.Prediction, _trace: object = None) -> float:
         return exact(example.toDict(), prediction.toDict())
 
-    def search() -> list[Example]:
+    def search() -> dspy.Predict:
         train = dspy_examples(problem.train)
         # The threads do not change the result. They let the server batch a whole validation set.
         optimizer = dspy.BootstrapFewShotWithRandomSearch(metric, num_threads=VALIDATION)
-        best = optimizer.compile(dspy.Predict(SIGNATURE), trainset=train[VALIDATION:], valset=train[:VALIDATION])
-        return plain_examples(best.demos)
+        return optimizer.compile(dspy.Predict(SIGNATURE), trainset=train[VALIDATION:], valset=train[:VALIDATION])
 
-    with contextlib.redirect_stdout(io.StringIO()), contextlib.redirect_stderr(io.StringIO()):
-        return await asyncio.to_thread(search)
+    return await asyncio.to_thread(search)
 
 
-async def labeled_few_shot(problem: Problem) -> list[Example]:
-    program = dspy.LabeledFewShot(k=LABELED_DEMOS).compile(
-        dspy.Predict(SIGNATURE), trainset=dspy_examples(problem.train)
-    )
-    return plain_examples(program.demos)
+async def labeled_few_shot(problem: Problem) -> dspy.Predict:
+    return dspy.LabeledFewShot(k=LABELED_DEMOS).compile(dspy.Predict(SIGNATURE), trainset=dspy_examples(problem.train))
 
 
-async def auto(problem: Problem) -> list[Example]:
+async def nearest(problem: Problem) -> dspy.Predict:
+    return knn_few_shot(dspy_examples(problem.train))
+
+
+async def auto(problem: Problem) -> dspy.Predict:
     async with three_nodes() as node:
         chosen = await node.demos.select("label", problem.train, k="auto", seed=problem.seed, task_timeout_s=TIMEOUT_S)
     assert chosen.decided == "mesh", chosen.reason
-    print(problem.task, problem.seed, "sizes", chosen.sizes, flush=True)
-    return chosen.demos
+    program = dspy.Predict(SIGNATURE)
+    program.demos = dspy_examples(chosen.demos)
+    return program
 
 
-METHODS = {"none": no_demos, "search": random_search, "labeled": labeled_few_shot, "auto": auto}
+METHODS = {"none": no_demos, "search": random_search, "labeled": labeled_few_shot, "knn": nearest, "auto": auto}
+
+
+def accuracy(program: dspy.Predict, problem: Problem) -> float:
+    with ThreadPoolExecutor(len(problem.test)) as pool:  # so that the server can batch the requests
+        return 100 * fmean(pool.map(lambda one: exact(one, program(text=one["text"]).toDict()), problem.test))
 
 
 async def measure(server: ModelServer, problem: Problem, method: str) -> Row:
@@ -80,11 +89,13 @@ async def measure(server: ModelServer, problem: Problem, method: str) -> Row:
     model = server.model
     server.problem = problem
     model.calls = model.tokens = 0
-    demos = await METHODS[method](problem)
-    async with server.idle:
-        row: Row = {"demos": len(demos), "calls": model.calls, "tokens": model.tokens}
-        row["score"] = accuracy(model, problem, demos, problem.test)
-        row["served"] = (model.tokens - row["tokens"]) / len(problem.test)
+    with contextlib.redirect_stdout(io.StringIO()), contextlib.redirect_stderr(io.StringIO()):
+        program = await METHODS[method](problem)
+        async with server.idle:
+            row: Row = {"calls": model.calls, "tokens": model.tokens}
+        row["score"] = await asyncio.to_thread(accuracy, program, problem)
+    row["demos"] = K if method == "knn" else len(program.demos)
+    row["served"] = (model.tokens - row["tokens"]) / len(problem.test)
     print(problem.task, problem.seed, method, json.dumps(row), flush=True)
     return row
 
