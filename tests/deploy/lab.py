@@ -8,7 +8,7 @@ import time
 from pathlib import Path
 
 from tests.docs.pages import ROOT, sections
-from tests.docs.readme_tour import SELECT, SUBMIT
+from tests.docs.readme_tour import SELECT, SUBMIT, chosen_size
 
 ADDRESS = "10.200.0.1"  # of the sandbox, as pods and containers reach it
 REQUESTS = 10
@@ -69,7 +69,7 @@ def follow_the_readme(user):
     """Select demos and run a job with the README's commands."""
     selection = user(SELECT)
     note(re.search(r"^decided.*", selection, re.MULTILINE)[0])
-    assert len(json.loads((user.folder / "demos.json").read_text())["demos"]) == 8
+    assert len(json.loads((user.folder / "demos.json").read_text())["demos"]) == chosen_size(selection) > 0
     assert "team: accounts" in user(SUBMIT.splitlines()[0])
     assert "demos" in json.loads((user.folder / "results/best.json").read_text())
     note("selected demos and ran the README's job")

@@ -66,6 +66,11 @@ def save_project(shell: Shell) -> None:
         shutil.copy(TICKETS / name, shell.folder)
 
 
+def chosen_size(selection: str) -> int:
+    """Return the number of demos that the output of `demos select -k auto` marks as chosen."""
+    return int(re.search(r"(\d+) .* chosen *$", selection, re.MULTILINE)[1])
+
+
 def take_the_tour(shell: Shell, server: Shell | None, *, validators: int = 3) -> str:
     """See the channels, watch a variable, select and load demos, and run a script.
 
@@ -85,8 +90,7 @@ def take_the_tour(shell: Shell, server: Shell | None, *, validators: int = 3) ->
     if validators > 1:
         assert f"of {validators}" in shell("meshnode demos verify demos.json")
     (shell.folder / "load.py").write_text(f"import dspy\n{LOAD}")
-    chosen = int(re.search(r"(\d+) .* chosen *$", selection, re.MULTILINE)[1])
-    assert shell("python load.py").count("'ticket'") == chosen > 0
+    assert shell("python load.py").count("'ticket'") == chosen_size(selection) > 0
     assert "team: accounts" in shell(EXEC)
     (shell.folder / "best.json").unlink()
     output = shell(SUBMIT.splitlines()[0])
