@@ -78,6 +78,8 @@ FORKING = ("tests/meshnode/", "tests/examples/", "tests/docs/", "tests/compatibi
 MULTI_PROCESS = {"e2e", "netns", "faults", "browser"}
 #: These tests share nodes that take seconds to import DSPy, so they run on one xdist worker.
 DSPY = "tests/meshnode/integrations/dspy/"
+#: These have nodes of their own, and take as long as all other DSPy tests together.
+AS_ALONE = f"{DSPY}as_alone/"
 #: The tests that import the provider SDKs (tests/support/lazy.py) share a worker for the same reason.
 GATEWAY = "tests/meshnode/gateway/"
 OTHER_SDK_USERS = ("tests/meshnode/models/test_two_hosts.py", "tests/meshnode/models/translation/test_streams.py")
@@ -108,7 +110,8 @@ def unit_of(nodeid: str) -> str:
     """Return the scheduling unit of a test under `--dist loadfile`."""
     if nodeid.startswith(OTHER_SDK_USERS):
         return GATEWAY
-    return next((folder for folder in (DSPY, GATEWAY) if nodeid.startswith(folder)), nodeid.partition("::")[0])
+    file = nodeid.partition("::")[0]
+    return next((folder for folder in (AS_ALONE, DSPY, GATEWAY) if file.startswith(folder)), file)
 
 
 @pytest.hookimpl(optionalhook=True)
