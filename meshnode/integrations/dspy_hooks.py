@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import functools
+import inspect
 import sys
 from collections.abc import Callable
+from types import CellType
 from typing import Any
 
 from meshnode.core.import_hooks import when_imported
@@ -49,3 +51,17 @@ def wrap_class_method(module: str, kind: str, name: str, wrapper: Callable[..., 
             setattr(owner, name, classmethod(functools.partial(wrapper, original.__func__)))
 
     when_imported(module, replace)
+
+
+def wrap_in_closure(function: Any, name: str, wrapper: Callable[..., Any]) -> None:
+    """Like `wrap`, for a helper that `function` has in its closure."""
+    function = inspect.unwrap(function, stop=lambda one: name in _closure_of(one))  # tracers wrap DSPy's methods too
+    cell = _closure_of(function).get(name)
+    if cell is not None:
+        cell.cell_contents = functools.partial(wrapper, cell.cell_contents)
+
+
+def _closure_of(function: Any) -> dict[str, CellType]:
+    if not inspect.isfunction(function):
+        return {}
+    return dict(zip(function.__code__.co_freevars, function.__closure__ or (), strict=True))

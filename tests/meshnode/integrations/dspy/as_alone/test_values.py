@@ -1,5 +1,6 @@
 """Values that cannot work are refused, and user code that expects JSON works beside code that expects objects."""
 
+import asyncio
 import copy
 import csv
 import datetime
@@ -109,11 +110,12 @@ def test_a_doubtful_key_and_an_invalid_label_get_a_warning(mesh, vendor):
     assert "'result' is not a valid Color" in label
 
 
-def test_a_failed_tool_has_the_traceback_that_it_has_alone():
+@pytest.mark.parametrize("call", [lambda tool: tool(), lambda tool: asyncio.run(tool.acall())], ids=["sync", "async"])
+def test_a_failed_tool_has_the_traceback_that_it_has_alone(call):
     class Agent(dspy.Module):
         def forward(self):
             try:
-                return dspy.Tool(lambda: 1 / 0)()
+                return call(dspy.Tool(lambda: 1 / 0))
             except ZeroDivisionError:
                 return {"observation": traceback.format_exc()}
 
