@@ -19,7 +19,7 @@ NODES = 3
 UPGRADE_FROM = RELEASES if os.environ.get("UPGRADE_FROM") == "all" else RELEASES[-1:]
 # Today's code runs beside each release, and takes over a data directory from each.
 STEPS = ((0, "e4b05fb"), (1, "today"), (2, "d75d012"), (0, "093d67c"), (2, "today"), (0, "today"))
-NEED_FOUR_VALIDATORS = RELEASES[:2]
+NEED_FOUR_VALIDATORS = RELEASES[:3]  # unless an upgraded node happens to coordinate the selection
 ROUNDS = 15  # increments required after each step
 PIPES = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
 
