@@ -18,6 +18,9 @@ Otherwise the unreserved part is divided among the requests that are expected, g
     up to 32   48         under 20 times the cost, 32 fit, and each can be 13 times longer than the average
     more       1.5n       they all fit
 
+Other nodes may be ahead of this one, so their leases count as expected requests that already have their shares. A lease
+may also be for a few large requests, so a third of the expected ones always count as still to come.
+
 A request waits instead of going below twice the longest recent response, or below the cost of its prompt's reservation.
 After a cut, it gets at least eight times as much.
 
@@ -76,7 +79,10 @@ class Room(NamedTuple):
         """Return the amount for one of several concurrent requests. The first few get more, in case they stay few."""
         requests = (self.running + waiting) * self.nodes
         expected = min(8 * requests, max(SHARES, 3 * requests // 2))
-        return self.free // (expected - self.running * self.nodes)
+        leased_elsewhere = self.left - self.free - self.reserved
+        covered = self.running + leased_elsewhere * expected // max(1, self.left)
+        covered = min(covered, 2 * expected // 3 - waiting)
+        return self.free // (expected - max(covered, self.running * self.nodes))
 
 
 class Traffic:
