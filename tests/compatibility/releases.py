@@ -10,7 +10,18 @@ import psycopg
 
 HERE = Path(__file__).parent
 ROOT = HERE.parents[1]
-RELEASES = ("07a5279", "e4b05fb", "d75d012", "093d67c", "7b1e5c0", "131c1e1", "ee0ab4a", "c9ffd42", "38d8a14")
+RELEASES = (
+    "07a5279",
+    "e4b05fb",
+    "d75d012",
+    "093d67c",
+    "7b1e5c0",
+    "131c1e1",
+    "ee0ab4a",
+    "c9ffd42",
+    "38d8a14",
+    "f899c65",
+)
 
 
 @cache

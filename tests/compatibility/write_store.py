@@ -1,6 +1,8 @@
 """Write what a release stores, by that release's own code: run once for each, the files are kept in `stored/`.
 
 sh .ci/postgres .venv/bin/python tests/compatibility/write_store.py 07a5279
+
+Jobs store their interpreter's path, so create `.venv` from a Python outside your home directory.
 """
 
 import asyncio
@@ -30,7 +32,13 @@ def main(release):
     code = code_of(release)
     install(code)
     (into / "app.py").write_text((HERE / "app.py").read_text())
-    environment = {**os.environ, "PYTHONPATH": str(code), "MESHNODE_CONFIG_FILE": ""}
+    environment = {  # not the shell's, because a job stores some of its variables and the names of the others
+        "PATH": os.defpath,
+        "HOME": str(code / "home"),
+        "PYTHONPATH": str(code),
+        "MESHNODE_CONFIG_FILE": "",
+        "MESHNODE_TEST_POSTGRES": POSTGRES,
+    }
     for command in (["-m", "meshnode", "keygen", "--out", "mesh.key"], [__file__, "--within"]):
         subprocess.run([code / PYTHON, *command], env=environment, check=True, cwd=into)
     record_surface(release)
@@ -43,6 +51,8 @@ def main(release):
         write_twice("scripts", into, code, environment)
     if (code / "consensus" / "machines" / "run_accounts.py").is_file():  # the others cover PostgreSQL's tables
         write_kind("results", into / "results-sqlite", "sqlite:///runs.db", code, environment)
+    if (code / "meshnode" / "state" / "hold.py").is_file():
+        write_kind("holds", into / "holds-sqlite", "sqlite:///runs.db", code, environment)
     (into / "app.py").unlink()
     shutil.rmtree(into / "__pycache__", ignore_errors=True)
     for lock in into.rglob("lock"):
@@ -162,7 +172,9 @@ async def exhaust_budget(node):
     async with client_of(node) as client:
         for budget, status in (("5/ever", 200), ("0.001/ever", 402)):
             (await client.post("/models/limits", json={"user": "bob", "budget": budget})).raise_for_status()
-            assert (actual := await chat_status(node, "bob")) == status, actual
+            async with asyncio.timeout(30):
+                while (actual := await chat_status(node, "bob")) != status:
+                    assert actual == 200, actual  # 0.8.0 first spends its lease of the earlier budget
 
 
 async def chat_status(node, user):
