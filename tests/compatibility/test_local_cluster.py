@@ -1,0 +1,53 @@
+"""Today's code takes over a release's local cluster.
+
+Its files name the host, processes and absolute paths, so the release writes them during the test.
+"""
+
+import json
+import signal
+
+import pytest
+
+from meshnode.testing.processes import is_alive, send_signal
+from tests.compatibility.releases import RELEASES
+from tests.compatibility.test_upgrade import Mesh
+from tests.support.waiting import wait_until
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
+
+
+@pytest.mark.parametrize("release", RELEASES[RELEASES.index("f899c65") :])
+def test_a_killed_cluster_returns_with_its_setup_and_state(release, tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
+    mesh = Mesh(tmp_path)
+    record_file = tmp_path / "run" / "cluster.json"
+
+    def command(code, line):
+        assert mesh.run(code, "-m", "meshnode", *line.split()).wait(150) == 0
+
+    def kill_cluster():
+        record = json.loads(record_file.read_text())
+        processes = list(filter(None, [*record["nodes"], record["stand_in"]]))
+        for process in processes:
+            send_signal(process, signal.SIGKILL)
+        wait_until(lambda: not any(map(is_alive, processes)), "the cluster to die")
+        return record
+
+    try:
+        command(release, "cluster up -n 1 --accept-apps --stand-in --app app:app --workers 2")
+        command(release, "vars register stored int 1")
+        before = kill_cluster()
+
+        command("today", "cluster up -n 1")
+        command("today", "vars cas stored 1 2")
+        after = kill_cluster()
+        for name in ("accept_apps", "providers", "stand_in_port", "key_file"):
+            assert after["setup"][name] == before["setup"][name]
+        for name in ("data_dir", "app", "folder", "workers"):
+            assert after["nodes"][0][name] == before["nodes"][0][name]
+
+        record_file.unlink()  # as a reboot does
+        command("today", "cluster up -n 1")
+        command("today", "vars cas stored 2 3")
+    finally:
+        command("today", "cluster down")
