@@ -4,6 +4,7 @@ text_files         reads text files in any Unicode encoding and line ending
 code_pages         detects legacy code pages
 toml_files         reads TOML, with hints for common mistakes
 parse_values       parses values from the command line and forms
+cell_values        parses a list or dict in a table cell
 json_text          encodes user values as JSON
 csv_text           writes CSV whose text no spreadsheet runs as a formula
 media              names encoded pictures, sounds and files

@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any, TypeAlias
 
+from meshnode.core.text.cell_values import parse_cell
 from meshnode.core.text.suggestions import closest_match
 from meshnode.errors import InvalidInput
 
@@ -114,7 +115,7 @@ def _bool(text: str) -> bool:
 
 
 _YES, _NO = frozenset({"true", "yes", "1"}), frozenset({"false", "no", "0"})
-_KINDS: Mapping[str, Callable[[str], Any]] = {"number": _number, "bool": _bool, "json": json.loads}
+_KINDS: Mapping[str, Callable[[str], Any]] = {"number": _number, "bool": _bool, "json": parse_cell}
 
 
 def matching_conversion(text: str, value: Any) -> str | None:
