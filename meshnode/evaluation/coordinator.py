@@ -193,13 +193,14 @@ class Evaluation:
             pace=settings.pace,
         )
         self._scorer = Scorer(settings.metric, self._finish, traced=settings.traced)
-        if settings.predictions and self._scorer.worker_metric is None:
-            raise InvalidInput("with `predictions`, give metrics by name; declare a function with @app.metric")
+        if settings.predictions and settings.metric == NO_METRIC:
+            raise InvalidInput("`predictions` only scores, so give a metric")
         options = TaskOptions(settings.model or "", settings.cache, metrics=self._scorer.further_metrics)
         needs_options = options != TaskOptions() or settings.predictions or bool(settings.pinned)
         options = replace_in(options, is_pinned=settings.pinned is not None, traced=settings.traced)
         returns_objects = self._scorer.needs_objects and bool(settings.run_id)  # a single call has no metric
-        options = replace_in(options, returns_objects=returns_objects, keeps_enums=knows_app_types())
+        options = replace_in(options, returns_objects=returns_objects, returns_labels=returns_objects)
+        options = replace_in(options, keeps_enums=knows_app_types())
         self._options = options if settings.run_id or options != TaskOptions() else None
         self._task_context = TaskContext()
         pinned: dict[str, Any] = {} if settings.pinned is None else {"variables": pack(dict(settings.pinned))}
@@ -238,7 +239,8 @@ class Evaluation:
             only_scores=settings.predictions,
             repeats_server_failures=settings.repeats_server_failures,
         )
-        self._batches = ScoringBatches(self._pending, self._outages.add) if settings.predictions else None
+        is_batched = settings.predictions and self._scorer.worker_metric is not None
+        self._batches = ScoringBatches(self._pending, self._outages.add) if is_batched else None
         if settings.run_id:
             self._plan.max_in_flight = first_limit(mesh.state.machine.ledger, program)
         self._rows = RowAggregator(keep=settings.keep_results, on_row=on_row, now=self._loop.time())
@@ -552,7 +554,8 @@ class Evaluation:
             self._warn_of_failing_nodes(pending.node_errors, name)
         pending.node_errors.clear()  # a success after an outage says nothing about the nodes that failed during it
         self._rows.ran(pending.reply.version, name)
-        self._scorer.score(index, pending.example, pending.reply, pending.prediction, name)
+        example = unpack(pending.packed) if self._settings.predictions else pending.example
+        self._scorer.score(index, example, pending.reply, pending.prediction, name)
 
     def fail(self, failed: Fail) -> None:
         """Record a failed row."""

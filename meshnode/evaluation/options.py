@@ -13,10 +13,11 @@ from typing import Annotated, Any, Literal, NamedTuple, SupportsFloat, SupportsI
 import msgspec
 
 from meshnode.errors import InvalidInput
-from meshnode.evaluation.metrics.results import Metrics
+from meshnode.evaluation.metrics.results import Metrics, as_list
 from meshnode.evaluation.results import Progress, Row
 from meshnode.evaluation.scheduler.messages import RunTask, TaskReply
 from meshnode.programs.adapters import adapter_for
+from meshnode.programs.metric_labels import LABELS, Labels, with_labels
 from meshnode.storage.runs import Runs
 
 #: The metric name of a run that only collects predictions. Its rows score 0.
@@ -57,6 +58,7 @@ NUMBER = Rule(lambda given: isinstance(given, SupportsFloat), "a number")
 INTEGER = Rule(lambda given: isinstance(given, SupportsIndex), "an integer")
 STRINGS = Rule(_are_texts, "a list of strings")
 SECONDS = Rule(lambda given: isinstance(given, int | float) and given > 0, "a number of seconds above 0")
+_LABELS = Rule(lambda given: isinstance(given, str) and given in LABELS, "'typed' or 'written'").or_none()
 _COUNT = Rule(lambda given: isinstance(given, int) and given > 0, "an integer above 0")
 _NAME = Rule(is_run_name, "1 to 64 letters, digits, '.', '_' or '-', other than 'last'")
 _MODEL = Rule(lambda given: isinstance(given, str) and given != "", "the name of a mesh model")
@@ -143,6 +145,7 @@ class EvaluateOptions(EvaluationOptions, AttachedOptions, total=False):
 
     metric: the name of a metric that the workers compute, or a callable `(example, prediction) -> float | bool` that
         this process computes in threads. In a list of them, the first gives the score.
+    labels: "typed" or "written": the form in which a callable gets the values of a data file; see `App.metric`.
     state: the program's state, as a dict, JSON bytes, a file or a compiled DSPy program; by default, the promoted one.
     retry_failed: when resuming, run the failed rows again and replace them.
     keep_results: False leaves the result without rows, so that any number of examples fits into memory.
@@ -152,6 +155,7 @@ class EvaluateOptions(EvaluationOptions, AttachedOptions, total=False):
     """
 
     metric: Metrics
+    labels: Labels | None
     state: Any
     retry_failed: Annotated[bool, FLAG]
     keep_results: Annotated[bool, FLAG]
@@ -183,7 +187,7 @@ def check_option(name: str, given: Any, rule: Rule) -> None:
 
 
 def validated(method: str, declared: type, options: Mapping[str, Any], *, budget_means: str) -> dict[str, Any]:
-    """Check all options of a method, and return them with the alias `budget` renamed. Raises InvalidInput."""
+    """Check all options of a method, and return them with `budget` and `labels` resolved. Raises InvalidInput."""
     if unknown := options.keys() - declared.__annotations__.keys():
         known = ", ".join(sorted(declared.__annotations__.keys() - {"budget"}))
         raise InvalidInput(f"{method} has no option {min(unknown)!r}; it has {known}")
@@ -191,7 +195,21 @@ def validated(method: str, declared: type, options: Mapping[str, Any], *, budget
     found = dict(options)
     if "budget" in found:
         found[budget_means] = resolve_budget_alias(budget_means, found.get(budget_means), found.pop("budget"))
+    if "labels" in found:
+        found["metric"] = apply_labels(found.get("metric", "exact"), found.pop("labels"))
     return found
+
+
+def apply_labels(metrics: Metrics, labels: Labels | None) -> Metrics:
+    """Give the option `labels` to the functions among these metrics. Raises InvalidInput."""
+    check_option("labels", labels, _LABELS)
+    if labels is None:
+        return metrics
+    if callable(metrics):
+        return with_labels(metrics, labels)
+    if not any(map(callable, as_list(metrics))):
+        raise InvalidInput(f"labels applies to a function; for a named metric, write @app.metric(…, labels={labels!r})")
+    return [one if isinstance(one, str) else with_labels(one, labels) for one in as_list(metrics)]
 
 
 def resolve_budget_alias(name: str, value: Any, budget: Any) -> Any:

@@ -25,11 +25,13 @@ from meshnode.evaluation.scheduler.node_tracker import Distributed
 from meshnode.evaluation.state_loading import state_as_json
 from meshnode.mesh import Mesh
 from meshnode.models.limits.run_budget import budget_limit
+from meshnode.programs.metric_labels import labels_of
 from meshnode.programs.state_validation import check_values, split_model
 from meshnode.storage.runs import NAME, Runs
 
 KIND = "evaluation"
 METRICS = "metrics"  # the setting that lists the metrics, if there are several
+LABELS = "labels"  # the setting that lists the option `labels` of the metrics, if a function has it
 PROMOTION = "promotion"  # the setting that holds the promoted version, if the run was given no state
 
 
@@ -140,7 +142,16 @@ def metric_settings(metric: Metrics) -> dict[str, Any]:
         one if isinstance(one, str) else f"{one.__module__}.{getattr(one, '__qualname__', 'metric')}"
         for one in as_list(metric)
     ]
-    return {"metric": names[0]} | ({METRICS: [readable(name) for name in names]} if len(names) > 1 else {})
+    settings = {"metric": names[0], **labels_setting(metric)}
+    if len(names) > 1:
+        settings[METRICS] = [readable(name) for name in names]
+    return settings
+
+
+def labels_setting(metric: Metrics) -> dict[str, Any]:
+    """Return the run setting for the option `labels`, which changes scores; none if no function has it."""
+    given = [labels for labels in map(labels_of, as_list(metric)) if labels is not None]
+    return {LABELS: ", ".join(given)} if given else {}
 
 
 def run_settings(metric: Metrics, state: bytes | None) -> dict[str, Any]:

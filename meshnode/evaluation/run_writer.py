@@ -24,7 +24,7 @@ from meshnode.core.host.user_directories import unix_user
 from meshnode.core.run_warnings import current_warnings
 from meshnode.errors import AppError, BudgetUsedUp, InvalidInput, MeshError, TooLarge, UnknownMethod
 from meshnode.evaluation import forward_rows
-from meshnode.evaluation.request import METRICS, PROMOTION, PreparedRun, RunRequest
+from meshnode.evaluation.request import LABELS, METRICS, PROMOTION, PreparedRun, RunRequest
 from meshnode.evaluation.results import EvaluationResult
 from meshnode.storage import default_url, open_runs
 from meshnode.storage.buffered_writer import Autosave
@@ -37,7 +37,8 @@ Durability: TypeAlias = Literal["each_row", "background"]
 
 #: Errors that indicate an invalid request, which a retry cannot fix.
 REFUSED = (AppError, InvalidInput, TooLarge, UnknownMethod)
-_OMITTED = {METRICS: None, "model": None}  # settings that are stored only if set, and must match all the same
+#: Settings that are stored only if set, and must match all the same.
+_OMITTED = {METRICS: None, LABELS: None, "model": None}
 
 
 class OpenRun:

@@ -18,6 +18,7 @@ from meshnode.evaluation.options import (
 )
 from meshnode.optimization.ladder import AUTO
 from meshnode.optimization.results import OptimizationProgress
+from meshnode.programs.metric_labels import Labels
 
 DEMO_COUNT = Rule(
     lambda given: given == AUTO if isinstance(given, str) else INTEGER.fits(given), "an integer or 'auto'"
@@ -76,10 +77,12 @@ class OptimizeOptions(OptimizationOptions, AttachedOptions, total=False):
     """The options of `optimize`.
 
     metric: the name of a metric, or a callable that this process computes.
+    labels: "typed" or "written": the form in which a callable gets the values of a data file; see `App.metric`.
     on_progress: called after each trial, and periodically. on_run: called with the id of a saved run before it starts.
     """
 
     metric: str | Metric
+    labels: Labels | None
     on_progress: Annotated[Callable[[OptimizationProgress], None] | None, FUNCTION]
     on_run: Annotated[Callable[[str], None] | None, FUNCTION]
 

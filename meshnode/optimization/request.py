@@ -23,7 +23,7 @@ from meshnode.evaluation.metrics import Metric
 from meshnode.evaluation.options import check_program_and_metric, validated
 from meshnode.evaluation.pinning import PINNED, Pins
 from meshnode.evaluation.racing import shuffled
-from meshnode.evaluation.request import PreparedRun, RunRequest, normalized
+from meshnode.evaluation.request import PreparedRun, RunRequest, labels_setting, normalized
 from meshnode.evaluation.state_loading import state_as_object
 from meshnode.mesh import Member, Mesh
 from meshnode.optimization import ladder, registry
@@ -524,6 +524,7 @@ def _resume_settings(request: OptimizationRequest, space: Space, test: Sequence[
         "strategy": request.strategy,
         "options": dict(request.options),
         "metric": metric if isinstance(metric, str) else getattr(metric, "__qualname__", "metric"),
+        **labels_setting(metric),
         "seed": request.seed,
         "threshold": 1.0 if request.threshold is None and not space.rules.any_scale else request.threshold,
         "max_demos": ladder.AUTO if request.chooses_size else space.max_demos,

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
+from meshnode.core.run_warnings import warn
 from meshnode.core.serialization import pack, unpack
 from meshnode.errors import InvalidInput, MeshError, Unreachable
 from meshnode.evaluation.dataset import original_of, with_original
@@ -64,5 +65,6 @@ async def _request(mesh: Mesh, program: str, tags: Mapping[str, str], batch: lis
             continue
         if reply.error is not None:
             raise InvalidInput(reply.error.message)
+        warn(*reply.warnings)
         return unpack(reply.prediction)[AS_DEMOS]
     raise Unreachable(f"no node could prepare the examples of {program!r}: {failure}; try again")

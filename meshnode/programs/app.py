@@ -33,11 +33,12 @@ from collections.abc import Callable, Mapping
 from concurrent.futures import Future
 from pathlib import Path
 from types import MappingProxyType
-from typing import Any, Literal, TypeAlias, TypeVar, get_args
+from typing import Any, Literal, TypeAlias, TypeVar, cast, get_args
 
 from meshnode.errors import AppError
 from meshnode.programs.app_import import ignore_signal_handlers, load_module
 from meshnode.programs.import_guard import refuse_while_loading as refuse_while_loading  # released under this module
+from meshnode.programs.metric_labels import LABELS, Labels, with_labels
 from meshnode.programs.roles import Ecosystem, Group, builders_of, group_of, leaves
 from meshnode.programs.tasks.timeouts import ProgramTimeouts
 from meshnode.programs.tools import Tool
@@ -135,9 +136,22 @@ class App:
         """Declare a `(payload, context)` responder for `node.events.query`. Returning None sends no response."""
         return self._declare("on_query", name, self._query_listeners, arguments=2)
 
-    def metric(self, name: str) -> Callable[[F], F]:
-        """Declare a metric with DSPy's signature: `(example, prediction, trace=None) -> float | bool`."""
-        return self._declare("metric", name, self._metrics, arguments=2)
+    def metric(self, name: str, *, labels: Labels | None = None) -> Callable[[F], F]:
+        """Declare a metric with DSPy's signature: `(example, prediction, trace=None) -> float | bool`.
+
+        labels: the form in which the metric of a DSPy program gets the values of a data file. "typed": as objects of
+        the signature's types. "written": as the file has them. With either, it gets a real `dspy.Example` and the
+        program's own result. By default a value serves as both forms, and an ambiguous use warns.
+        """
+        if labels is not None and labels not in LABELS:
+            raise AppError(f"metric {name!r}: labels={labels!r}; give 'typed' or 'written', or leave it out")
+        declare = self._declare("metric", name, self._metrics, arguments=2)
+
+        def take(function: F) -> F:
+            self._metrics[name] = with_labels(declare(function), labels)
+            return cast("F", self._metrics[name])
+
+        return take
 
     def tool(self, function: F) -> F:
         """Declare a tool under the function's own name; its schema comes from its signature and docstring."""

@@ -19,11 +19,12 @@ from meshnode.evaluation import conditions, forward_rows, request_rows
 from meshnode.evaluation.comparison import Comparison, compare, diff_of
 from meshnode.evaluation.failures import is_infrastructure_failure
 from meshnode.evaluation.metrics.results import Metrics
-from meshnode.evaluation.options import NO_METRIC, RunOptions, check_metrics, check_options
+from meshnode.evaluation.options import NO_METRIC, RunOptions, apply_labels, check_metrics, check_options
 from meshnode.evaluation.results import EvaluationResult, Row, Spent, percent
 from meshnode.evaluation.stored_row import account_of, to_row, to_stored_row
 from meshnode.evaluation.table_export import frame, html_table
 from meshnode.optimization.history import KIND, load_trials
+from meshnode.programs.metric_labels import Labels
 from meshnode.recovery import Reason
 from meshnode.runs.rescoring import Score, rescore, score_here
 from meshnode.runs.score_history import ScoreHistory
@@ -313,12 +314,19 @@ class StoredRun:
         )
 
     def rescore(
-        self, metric: Metrics, *, mesh: Any = None, name: str | None = None, **options: Any
+        self,
+        metric: Metrics,
+        *,
+        mesh: Any = None,
+        name: str | None = None,
+        labels: Labels | None = None,
+        **options: Any,
     ) -> EvaluationResult:
         """Score the stored predictions with other metrics, as a new run. The program is not called.
 
         Functions and built-in metrics run in this thread. With `mesh`, a connection, named metrics run on its nodes,
-        and `options` such as `budget_usd` go to its `evaluate`. Raises InvalidInput, UnknownMethod or StorageError.
+        functions get the types of a DSPy program's signatures, and `options` such as `budget_usd` go to its
+        `evaluate`. labels: as for `evaluate`. Raises InvalidInput, UnknownMethod or StorageError.
         """
 
         def score_on_mesh(inputs: Iterable[Mapping[str, Any]], on_row: Callable[[Row], None]) -> Spent | None:
@@ -335,6 +343,7 @@ class StoredRun:
             return result.spent
 
         check_metrics(self.program, metric)
+        metric = apply_labels(metric, labels)
         if options and mesh is None:
             raise InvalidInput(f"{min(options)} applies only to scoring on a mesh; pass mesh=")
         return self.rescore_with(score_here(metric) if mesh is None else score_on_mesh, metric, name=name)

@@ -10,20 +10,21 @@ from typing import Any, TypeAlias
 import msgspec
 from msgspec.structs import replace
 
-from meshnode.core.run_warnings import collect_warnings, listen_for_warnings, log_once
+from meshnode.core.run_warnings import collect_warnings, listen_for_warnings, log_once, warn
 from meshnode.core.serialization import unpack
 from meshnode.core.spill_buffer import SpillBuffer
 from meshnode.core.text.counts import counted
 from meshnode.errors import BudgetUsedUp, InvalidInput
 from meshnode.evaluation.dataset import packed_pair
-from meshnode.evaluation.metrics.results import Metrics, measure, resolve
-from meshnode.evaluation.request import KIND, METRICS, PreparedRun, metric_settings
+from meshnode.evaluation.metrics.results import Metrics, as_list, measure, resolve
+from meshnode.evaluation.request import KIND, LABELS, METRICS, PreparedRun, metric_settings
 from meshnode.evaluation.result_warnings import with_warnings
 from meshnode.evaluation.results import EvaluationResult, Row, Spent
 from meshnode.evaluation.row_aggregator import RowAggregator
 from meshnode.evaluation.run_writer import OpenRun
 from meshnode.evaluation.stored_row import packed_values, to_row, with_scores
 from meshnode.programs.adapters import default_adapter
+from meshnode.programs.metric_labels import labels_of
 from meshnode.programs.tasks.result import TaskError
 from meshnode.storage.pruning import AUTOSAVED
 from meshnode.storage.runs import NAME, PAGE_BYTES, PAGE_ROWS, Finished, Run, Runs
@@ -40,6 +41,7 @@ def score_here(metrics: Metrics) -> Score:
     functions = resolve(metrics)
     adapter = default_adapter()
     restore = None if adapter is None else adapter.restorer(list(functions.values()))
+    may_need_types = any(callable(one) and labels_of(one) is None for one in as_list(metrics))
 
     def score(inputs: Iterable[Mapping[str, Any]], on_row: Callable[[Row], None]) -> None:
         for index, given in enumerate(inputs):
@@ -49,12 +51,24 @@ def score_here(metrics: Metrics) -> Score:
                 if restore is not None:
                     prediction = restore(example, prediction, b"")
                 value, details = measure(functions, example, prediction)
+                if value < 1 and may_need_types:
+                    _warn_of_text_labels(example, prediction)
             except Exception as error:
                 on_row(Row(index, 0.0, error=TaskError.from_exception(error)))
             else:
                 on_row(Row(index, value).with_details(details))
 
     return score
+
+
+def _warn_of_text_labels(example: Mapping[str, Any], prediction: Mapping[str, Any]) -> None:
+    names = [name for name, value in prediction.items() if not isinstance(value, str | None)]
+    texts = ", ".join(repr(name) for name in names if isinstance(example.get(name), str))
+    if texts:
+        warn(
+            f'the metric got the labels of {texts} as text, unlike their predictions; pass labels="written" to confirm '
+            'that, or mesh= and labels="typed" for the types of a DSPy signature'
+        )
 
 
 def rescore(
@@ -72,7 +86,7 @@ def rescore(
     """
     if source.kind != KIND:
         raise InvalidInput(f"run {source.run_id} is of kind {source.kind!r}; only evaluations can be rescored")
-    dropped = (METRICS, NAME, AUTOSAVED, "detached")
+    dropped = (METRICS, LABELS, NAME, AUTOSAVED, "detached")
     settings = {key: value for key, value in source.settings.items() if key not in dropped}
     settings |= {**metric_settings(metrics), "rescored_from": source.run_id}
     prepared = PreparedRun(KIND, source.program, settings, {NAME: name or None}, state)

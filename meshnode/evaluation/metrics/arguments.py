@@ -1,126 +1,181 @@
-"""The wrappers for examples and predictions passed to metrics."""
+"""Builds the example and the prediction that a metric gets. For a DSPy program, its option `labels` decides:
+
+"typed", "written"    DSPy's own objects, with a file's values in that form
+none                  dicts that act as those objects, and hold the views of `metric_views`
+"""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import Any
+from collections import defaultdict
+from collections.abc import Callable, Mapping
+from typing import Any, TypeAlias
 
+from meshnode.core.run_warnings import warn
+from meshnode.core.user_types import StandIn
+from meshnode.evaluation.metrics.fields import Fields, RecordFields, as_fields
+from meshnode.programs.metric_labels import Labels, labels_of
 from meshnode.programs.tasks.expected_forms import Forms, expected_forms
-from meshnode.programs.tasks.inputs import CaseTolerantDict
-from meshnode.programs.tasks.result import TypedPrediction
-from meshnode.programs.tasks.value_views import View, view_of
+from meshnode.programs.tasks.metric_views import label_view, with_dict_access
+from meshnode.programs.tasks.result import MetricValues, TypedPrediction
+from meshnode.programs.tasks.value_views import view_of
 
 RETURN_VALUE = "return_value"  # the only field of a prediction for which a DSPy program has returned a plain value
 
 
-class _Nested(dict[Any, Any]):
-    """A dict inside `Fields`. It may have been a pydantic model, whose metric reads its values as attributes."""
+#: (a field's name, its plain value, its object) -> the value for the metric
+_Convert: TypeAlias = Callable[[str, Any, Any], Any]
 
-    __slots__ = ()
-
-    def __getattr__(self, name: str) -> Any:
-        return _attribute(self, name)
-
-    @classmethod
-    def __get_pydantic_core_schema__(cls, _source: Any, handler: Any) -> Any:
-        return handler(dict)  # or a DSPy judge would be shown its repr, instead of JSON
+_ADVICE = 'give the metric labels="typed" for real objects, or labels="written" for labels as the file has them'
+_NO_TYPES = (
+    'labels="typed" has no effect, because no signature is known here; it needs a DSPy program on upgraded nodes, '
+    "`import dspy` in the script, and mesh= for `rescore`"
+)
 
 
-class Fields(CaseTolerantDict):
-    """A dict whose values can be read as attributes, too: `prediction["answer"]` and `prediction.answer`.
+def metric_arguments(metric: Any, example: Any, prediction: Any) -> tuple[Any, Any, ViewedRow | None]:
+    """Return the example and the prediction as a metric gets them, and the record of their views if they have any.
 
-    A field named as one of dict's own methods (`items`, say) is reached by its key only.
+    The caller's own `dspy.Example` stays as it is.
     """
-
-    __slots__ = ()
-
-    def __getattr__(self, name: str) -> Any:
-        return _attribute(self, name)
-
-
-class _TypedFields(Fields):
-    """The fields of a `dspy.Example` or a `dspy.Prediction`, with its class and its methods."""
-
-    __slots__ = ("_record",)
-
-    def __init__(self, fields: Mapping[str, Any], record: Any) -> None:
-        super().__init__(fields)
-        object.__setattr__(self, "_record", record)
-
-    @property  # type: ignore[misc]
-    def __class__(self) -> Any:
-        return type(self._record)
-
-    def __getattr__(self, name: str) -> Any:
-        if name not in self and hasattr(self._record, name):
-            return getattr(self._record, name)
-        return _attribute(self, name)
-
-    def __setattr__(self, name: str, value: Any) -> None:
-        self[name] = value
-
-    def __float__(self) -> float:
-        return float(self._record)
-
-    def __repr__(self) -> str:
-        return repr(self._record)
-
-    def __reduce_ex__(self, _protocol: Any) -> Any:
-        return _TypedFields, (dict(self), self._record)
-
-    def copy(self, **changes: Any) -> _TypedFields:
-        return _TypedFields({**self, **changes}, self._record.copy(**changes))
+    labels = labels_of(metric)
+    values = prediction.objects(example) if isinstance(prediction, TypedPrediction) else None
+    if labels == "typed" and (values is None or values.labels is None):
+        warn(_NO_TYPES)
+    if values is None:
+        return as_fields(example), as_fields(prediction), None
+    if labels != "written":
+        warn(*values.warnings)
+    row = None
+    if getattr(metric, "__module__", "") == __package__:
+        given, returned = _built_in_arguments(values, dict(prediction))
+    elif labels is not None:
+        given = _real_example(values, labels)
+        returned = values.returned
+        _warn_of_unknown_classes(returned)
+    else:
+        row = ViewedRow(values, expected_forms(metric))
+        given, returned = row.arguments(dict(prediction))
+    return (given if isinstance(example, Mapping) else example), returned, row
 
 
-def metric_arguments(metric: Any, example: Any, prediction: Any) -> tuple[Any, Any]:
-    """Return the example and the prediction as a metric gets them. The caller's own `dspy.Example` stays as it is."""
-    if not isinstance(prediction, TypedPrediction):
-        return as_fields(example), as_fields(prediction)
-    plain, typed, returned = prediction.objects(example)
-    if isinstance(example, Mapping):
-        example = _argument(metric, plain, typed)
-    return example, _argument(metric, dict(prediction), returned)
+def _built_in_arguments(values: MetricValues, predicted: Mapping[str, Any]) -> tuple[Any, Any]:
+    """Return the arguments of our own metrics, which read fields as a stored row has them, and parse numbers."""
+
+    def convert(_name: str, plain: Any, typed: Any) -> Any:
+        return view_of(plain, typed, Forms(texts=(int, float)))
+
+    returned = _argument(predicted, values.returned, convert, set())
+    if not isinstance(returned, Fields):
+        returned = Fields({RETURN_VALUE: returned})
+    return _argument(values.plain, values.typed, convert, set()), returned
 
 
-def _argument(metric: Any, plain: Any, typed: Any) -> Any:
-    is_record = hasattr(type(typed), "toDict")
-    if not is_record and type(typed) is not dict and plain.keys() == {RETURN_VALUE}:
-        returned = view_of(plain[RETURN_VALUE], typed, _forms_for(metric))
-        return Fields({RETURN_VALUE: returned}) if _is_built_in(metric) else returned
-    objects = typed if is_record or isinstance(typed, Mapping) else plain
-    fields = {name: _field(metric, value, objects.get(name, value)) for name, value in plain.items()}
-    return _TypedFields(fields, typed) if is_record else Fields(fields)
+def _warn_of_unknown_classes(value: Any, depth: int = 4) -> None:
+    if isinstance(value, StandIn) and value.held is not None:
+        warn(f"the metric got a placeholder for a {value.type}; import that class in the script")
+    elif depth > 0 and (type(value) in (list, dict) or _is_record(value)):
+        for item in value if type(value) is list else value.values():
+            _warn_of_unknown_classes(item, depth - 1)
 
 
-def _field(metric: Any, plain: Any, typed: Any) -> Any:
-    is_prediction = type(plain) is dict and (hasattr(type(typed), "toDict") or plain.keys() == {RETURN_VALUE})
-    return _argument(metric, plain, typed) if is_prediction else view_of(plain, typed, _forms_for(metric))
+def _real_example(values: MetricValues, labels: Labels) -> Any:
+    if labels == "typed":
+        warn(*values.typed_warnings)
+        changes = values.labels or {}
+    else:
+        changes = {name: value for name, value in values.plain.items() if name not in values.own}
+    example = values.typed.copy()
+    for name, value in changes.items():
+        example[name] = value
+    for name, column in values.columns.items():
+        example[name] = example[column]
+    return example
 
 
-def _is_built_in(metric: Any) -> bool:
-    """Return whether a metric is ours. It reads fields as a stored row has them, and parses numbers itself."""
-    return getattr(metric, "__module__", "") == __package__
+class ViewedRow:
+    """Builds the arguments of a metric that lacks the option `labels`, and records how it uses their views."""
+
+    def __init__(self, values: MetricValues, forms: Forms) -> None:
+        self._values = values
+        self._forms = forms
+        self._read: set[str] = set()
+        self._viewed: set[str] = set()  # the fields that are not simply their objects
+        self._ambiguous_uses: dict[str, set[str]] = defaultdict(set)
+
+    def arguments(self, predicted: Mapping[str, Any]) -> tuple[Any, Any]:
+        """Return the example and the prediction. predicted: the prediction's plain fields."""
+        example = _argument(self._values.plain, self._values.typed, self._label, self._read)
+        return example, _argument(predicted, self._values.returned, self._predicted, self._read)
+
+    def warn_of_ambiguity(self, score: float) -> None:
+        """Warn of each ambiguous use. A view cannot see some, such as `is`, so also warn if a right answer lost."""
+        uses = [(name, use) for name in self._read for use in self._ambiguous_uses.get(name, ())]
+        for name, use in sorted(uses):
+            warn(f"in a metric, {name!r} {use}; {_ADVICE}")
+        viewed = self._read & self._viewed
+        if score < 1 and viewed and not uses and self._is_right():
+            names = ", ".join(map(repr, sorted(viewed)))
+            warn(f"a prediction that equals its labels scored below 1, perhaps due to the types of {names}; {_ADVICE}")
+
+    def _label(self, name: str, plain: Any, typed: Any) -> Any:
+        if name in self._values.own:
+            return self._object(name, plain, typed)
+        value = label_view(plain, typed, self._forms, self._ambiguous_uses[name].add)
+        if value is not typed or not _are_equal(typed, self._typed_label(name, typed)):
+            self._viewed.add(name)
+        return value
+
+    def _predicted(self, name: str, plain: Any, typed: Any) -> Any:
+        if self._values.is_inferred and type(plain) is str and type(typed) is not str:
+            self._viewed.add(name)
+            return view_of(plain, typed, self._forms)
+        return self._object(name, plain, typed)
+
+    def _object(self, name: str, plain: Any, typed: Any) -> Any:
+        if object in self._forms.objects:
+            return view_of(plain, typed, self._forms)
+        value = with_dict_access(plain, typed, self._ambiguous_uses[name].add)
+        if value is not typed:
+            self._viewed.add(name)
+        return value
+
+    def _typed_label(self, column: str, default: Any) -> Any:
+        return (self._values.labels or {}).get(column, default)
+
+    def _is_right(self) -> bool:
+        """Return whether the prediction equals all of its labels that the metric has read."""
+        values = self._values
+        labels = {name: self._typed_label(name, value) for name, value in values.typed.items() if name in self._read}
+        if not _is_record(values.returned) and not isinstance(values.returned, Mapping):
+            return any(_are_equal(label, values.returned) for label in labels.values())
+        predicted = {values.columns.get(name, name): value for name, value in values.returned.items()}
+        compared = labels.keys() & predicted.keys()
+        return bool(compared) and all(_are_equal(labels[name], predicted[name]) for name in compared)
 
 
-def _forms_for(metric: Any) -> Forms:
-    return Forms(texts=(int, float)) if _is_built_in(metric) else expected_forms(metric)
-
-
-def _attribute(fields: Mapping[Any, Any], name: str) -> Any:
+def _are_equal(one: Any, other: Any) -> bool:
     try:
-        return _with_attributes(fields[name])
-    except KeyError:
-        raise AttributeError(f"no field {name!r}; available: {', '.join(map(str, fields)) or 'none'}") from None
+        return one is other or bool(one == other)
+    except Exception:  # an array has no truth value, and a user's `__eq__` may raise anything
+        return False
 
 
-def _with_attributes(value: Any) -> Any:
-    if type(value) is dict:
-        return _Nested({key: _with_attributes(one) for key, one in value.items()})
-    if type(value) is list and any(type(one) in (dict, list) for one in value):
-        return list(map(_with_attributes, value))
-    return value
+def _is_record(value: Any) -> bool:
+    return hasattr(type(value), "toDict") and hasattr(type(value), "values")
 
 
-def as_fields(value: Any) -> Any:
-    """Wrap a mapping in `Fields`; return anything else (a dspy.Example, a string) unchanged."""
-    return Fields(value) if isinstance(value, Mapping) and not isinstance(value, Fields | View) else value
+def _argument(plain: Mapping[str, Any], typed: Any, convert: _Convert, read: set[str]) -> Any:
+    """Return an example or a prediction with converted fields, or the converted plain value of a program."""
+    is_record = _is_record(typed)
+    if not is_record and type(typed) is not dict and plain.keys() == {RETURN_VALUE}:
+        read.add(RETURN_VALUE)
+        return convert(RETURN_VALUE, plain[RETURN_VALUE], typed)
+    objects = typed if is_record or isinstance(typed, Mapping) else plain
+    fields = {}
+    for name, value in plain.items():
+        inner = objects.get(name, value)
+        if type(value) is dict and (_is_record(inner) or value.keys() == {RETURN_VALUE}):
+            fields[name] = _argument(value, inner, convert, read)
+        else:
+            fields[name] = convert(name, value, inner)
+    return RecordFields(fields, typed, read) if is_record else Fields(fields)

@@ -44,7 +44,7 @@ def measure(metrics: Mapping[str, Metric], example: Any, prediction: Any) -> tup
     has_several = len(metrics) > 1
     for name, metric in metrics.items():
         try:
-            scores[name], parts, text = _read(metric(*metric_arguments(metric, example, prediction)))
+            scores[name], parts, text = _apply(metric, example, prediction)
         except Exception as error:
             if not scores:
                 raise
@@ -57,6 +57,19 @@ def measure(metrics: Mapping[str, Metric], example: Any, prediction: Any) -> tup
     if len(scores) == 1 and not feedback:
         return score, None
     return score, Scores(scores if len(scores) > 1 else {}, "\n".join(feedback)[:MAX_FEEDBACK_CHARS], errors)
+
+
+def _apply(metric: Metric, example: Any, prediction: Any) -> tuple[float, dict[str, float], str]:
+    example, prediction, views = metric_arguments(metric, example, prediction)
+    if views is None:
+        return _read(metric(example, prediction))
+    try:
+        result = _read(metric(example, prediction))
+    except (TypeError, ValueError, LookupError, AttributeError, AssertionError):  # a view may be the cause
+        views.warn_of_ambiguity(score=0.0)
+        raise
+    views.warn_of_ambiguity(score=result[0])
+    return result
 
 
 def _read(result: Any) -> tuple[float, dict[str, float], str]:

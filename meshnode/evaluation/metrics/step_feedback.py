@@ -21,7 +21,7 @@ from meshnode.core.run_warnings import warn
 from meshnode.core.text.json_text import from_json
 from meshnode.core.tracebacks import one_line
 from meshnode.evaluation.metrics import Metric
-from meshnode.evaluation.metrics.arguments import as_fields
+from meshnode.evaluation.metrics.fields import as_fields
 from meshnode.evaluation.metrics.results import measure
 
 

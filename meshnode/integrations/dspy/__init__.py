@@ -3,6 +3,7 @@
     codec, exact_types   allowlist-based serialization of DSPy, pydantic and Python values
     program_types        gives an example the types of a program's signatures; typed_values converts one value
     predictor_inputs     does so when a predictor is called, and refuses what cannot work
+    label_types          checks a file's labels against the signatures
     originals            what an example has besides its plain fields
     predictions          a prediction's plain fields, and its objects for a metric
     structure            a program's named predictors and structure digest

@@ -95,6 +95,14 @@ def encode_lossy(value: Any, classes: Classes, predictor_of: Signatures | None, 
     return _Encoder(classes, predictor_of, False, name, absent).encode(value, 0)
 
 
+def encode_for_metric(value: Any, name: str = "") -> Any:
+    """Like `encode_lossy` without known classes, but the objects in a set keep their types too.
+
+    Release 0.8.0 takes such a set for an unknown type.
+    """
+    return _SetEncoder({}, None, False, name, []).encode(value, 0)
+
+
 def decode(value: Any, classes: Classes, signature_of: Signatures | None = None, *, strict: bool = True) -> Any:
     """Reverse `encode`. Raises InvalidInput for malformed data.
 
@@ -200,6 +208,13 @@ class _Encoder:
         }
 
 
+class _SetEncoder(_Encoder):
+    def _object(self, value: Any, kind: type, depth: int) -> Any:
+        if kind in (set, frozenset) and any(user_types.is_data(type(item)) for item in value):
+            return {TAG: "object", "class": kind.__name__, "held": self.encode(list(value), depth + 1)}
+        return super()._object(value, kind, depth)
+
+
 class _Decoder:
     def __init__(self, classes: Classes, signature_of: Signatures | None, strict: bool) -> None:
         self._classes = classes
@@ -265,7 +280,8 @@ class _Decoder:
     def _object(self, name: str, contents: Any) -> Any:
         result = exact_types.make(name, contents)
         if result is None:
-            result = user_types.make(name, contents, self._classes.get(name.rpartition(":")[2]))
+            likely = self._classes.get(name) or self._classes.get(name.rpartition(":")[2])
+            result = user_types.make(name, contents, likely)
             if type(result) is StandIn and self._strict:
                 raise InvalidInput(f"{name[:80]!r} is not a known type")
         return result

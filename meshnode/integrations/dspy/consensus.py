@@ -36,6 +36,7 @@ from meshnode.optimization.demos.estimate import MAX_TEST, source_count
 from meshnode.optimization.demos.round_spec import DEFAULT_K, RUNS, DemoCount
 from meshnode.optimization.demos.select import Demos
 from meshnode.programs.app import App
+from meshnode.programs.metric_labels import labels_of
 from meshnode.programs.tasks.run_context import run_context
 
 log = get_logger("meshnode.dspy")
@@ -172,6 +173,9 @@ def _name_of(metric: Callable[..., Any], own: Mapping[str, Callable[..., Any]]) 
     for name, known in {**metrics.METRICS, **own}.items():
         if known is metric:
             return name
+    with_option = [name for name, known in own.items() if labels_of(known) and vars(known)["__wrapped__"] is metric]
+    if len(with_option) == 1:
+        return with_option[0]
     raise InvalidInput("the nodes don't have this metric; declare it in the app with @app.metric and pass its name")
 
 

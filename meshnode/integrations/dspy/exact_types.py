@@ -1,6 +1,7 @@
 """Preserves the exact type of values that `meshnode.core.serialization` would reduce to a base type.
 
 OrderedDict, Counter, defaultdict    their items in order, plus a defaultdict's built-in factory
+set, frozenset of objects            their items; only `codec.encode_for_metric` writes them
 numpy scalars                        a zero-dimensional array
 numpy random generators              their bit generator and state
 """
@@ -11,10 +12,12 @@ import sys
 from collections import Counter, OrderedDict, defaultdict
 from typing import Any
 
+from meshnode.core.user_types import StandIn
 from meshnode.errors import InvalidInput
 
 _FACTORIES: dict[str, Any] = {kind.__name__: kind for kind in (int, float, str, bool, list, dict, set, tuple)}
 _DICTS: dict[str, Any] = {"OrderedDict": OrderedDict, "Counter": Counter}
+_SETS: dict[str, Any] = {"set": set, "frozenset": frozenset}
 _SCALAR = "numpy scalar"
 _GENERATOR = "numpy generator"
 _BITS = frozenset({"PCG64", "PCG64DXSM", "MT19937", "Philox", "SFC64"})
@@ -48,6 +51,8 @@ def make(name: str, contents: Any) -> Any:
         if name == "defaultdict":
             factory, items = contents
             return defaultdict(None if factory is None else _FACTORIES[factory], items)
+        if name in _SETS and not any(isinstance(item, StandIn) for item in contents):
+            return _SETS[name](contents)
         if name == _SCALAR:
             return contents[()]
         if name == _GENERATOR and contents[0] in _BITS:

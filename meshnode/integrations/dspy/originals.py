@@ -17,7 +17,9 @@ import dspy
 from meshnode.core.serialization import pack, unpack
 from meshnode.core.user_types import is_data
 from meshnode.errors import InvalidInput
-from meshnode.integrations.dspy.codec import Classes, decode, encode_lossy, fields_of, inputs_of, known_classes
+from meshnode.integrations.dspy import exact_types
+from meshnode.integrations.dspy.codec import Classes, decode, encode_for_metric, fields_of, inputs_of, known_classes
+from meshnode.programs.isolation.program_copies import is_user_module
 
 _BASE64 = re.compile(rb"[A-Za-z0-9+/]{256,}")
 
@@ -35,7 +37,7 @@ class Original(NamedTuple):
 
     def packed(self, fields: Mapping[str, Any]) -> bytes:
         """Serialize it. Long base64 strings become references to those of the plain fields."""
-        values = {name: encode_lossy(value, {}, None, name, []) for name, value in self.values.items()}
+        values = {name: encode_for_metric(value, name) for name, value in self.values.items()}
         data = pack([values, self.inputs, self.exact])
         pieces: list[bytes | int] = []
         for number, encoded in enumerate(_encoded_data(fields) if values else ()):
@@ -49,7 +51,7 @@ def original_of(example: Any, fields: Mapping[str, Any]) -> bytes | None:
     """Return the packed `Original` of an example with these plain fields, or None if they say it all."""
     is_example = isinstance(example, dspy.Example)
     given = fields_of(example) if is_example else fields
-    values = {name: value for name, value in given.items() if has_objects(value)}
+    values = {name: value for name, value in given.items() if has_objects(value) or exact_types.take(value)}
     if is_example:
         return Original(values, inputs_of(example), list(given)).packed(fields)
     return Original(values, None, []).packed(fields) if values else None
@@ -78,13 +80,26 @@ def classes_known_to(functions: Iterable[Any]) -> dict[str, type]:
     for values in (imported, own):  # the function's own module decides between classes of one name
         kinds = [one for one in values if issubclass(type(one), type) and is_data(one)]
         found |= known_classes(kinds) | {kind.__qualname__: kind for kind in kinds if kind is not dspy.Tool}
-    return found
+    return _ScriptClasses(found)
+
+
+class _ScriptClasses(dict[str, type]):
+    """Also finds a data class as `module:qualname`, in any module of the user's that is already imported."""
+
+    def get(self, name: str, default: Any = None) -> Any:
+        module, _, path = name.rpartition(":")
+        if module not in sys.modules or not is_user_module(module):
+            return super().get(name, default)
+        found: Any = sys.modules[module]
+        for part in path.split("."):
+            found = getattr(found, part, None)
+        return found if isinstance(found, type) and is_data(found) else default
 
 
 def has_objects(value: Any, depth: int = 16) -> bool:
     """Return whether a value holds a model, a dataclass, an enum member or an example."""
-    if type(value) in (dict, list, tuple):
-        items = value.values() if type(value) is dict else value
+    if type(value) in (dict, list, tuple, set, frozenset):
+        items = [*value, *value.values()] if type(value) is dict else value
         return depth > 0 and any(has_objects(item, depth - 1) for item in items)
     return is_data(type(value)) or isinstance(value, dspy.Example)
 

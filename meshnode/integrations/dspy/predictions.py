@@ -10,19 +10,30 @@ from typing import Any
 import dspy
 from pydantic import BaseModel
 
+from meshnode.core.run_warnings import warn
 from meshnode.core.serialization import pack, unpack
+from meshnode.core.user_types import StandIn
+from meshnode.errors import InvalidInput
 from meshnode.evaluation.metrics.arguments import RETURN_VALUE
-from meshnode.integrations.dspy.codec import Classes, decode, encode_lossy, fields_of
+from meshnode.integrations.dspy.codec import Classes, decode, encode_for_metric, encode_lossy, fields_of
 from meshnode.integrations.dspy.originals import classes_known_to
 from meshnode.integrations.dspy.predictor_inputs import convert_predictor_inputs
-from meshnode.integrations.dspy.program_types import ProgramTypes, TypedExample, typed_fields, types_of
+from meshnode.integrations.dspy.program_types import (
+    ProgramTypes,
+    TypedExample,
+    predicted_fields,
+    typed_fields,
+    types_of,
+)
 from meshnode.programs.tasks.observation import current_options
-from meshnode.programs.tasks.result import TypedPrediction
+from meshnode.programs.tasks.result import MetricValues, TypedPrediction
 from meshnode.programs.tasks.value_views import without_views
 
 
 class DspyPrediction(TypedPrediction):
     """The result of a run in this worker. value: what it returned. observed: see `TypedExample.as_dspy`."""
+
+    is_inferred = False  # see `MetricValues`
 
     def __init__(self, fields: Mapping[str, Any], value: Any, types: ProgramTypes, observed: Mapping[str, Any]) -> None:
         super().__init__(fields)
@@ -35,25 +46,28 @@ class DspyPrediction(TypedPrediction):
         """Return a prediction that has this one as a field."""
         return DspyPrediction({**others, name: dict(self)}, {name: self._value}, self._types, self._observed)
 
-    def objects(self, example: Any) -> tuple[Any, Any, Any]:
+    def objects(self, example: Any) -> MetricValues:
         """Type the example again, because the program may have changed its inputs."""
-        typed = TypedExample(self._types, example, self._original)
-        return typed.plain, typed.as_dspy(self._observed), self._value
+        values = TypedExample(self._types, example, self._original).metric_values(self._value, self._observed)
+        return values._replace(is_inferred=self.is_inferred)
 
     def packed_objects(self, example: Any) -> bytes:
         """Serialize the objects. One that cannot be sent is left to its plain field."""
-        return pack(encode_lossy(list(self.objects(example)), {}, None, "", []))
+        values = self.objects(example)
+        if current_options().returns_labels:
+            return pack(encode_for_metric(list(values)))
+        warn(*values.warnings)
+        return pack(encode_lossy(list(values[:3]), {}, None, "", []))
 
 
 class _Rebuilt(TypedPrediction):
-    def __init__(self, fields: Mapping[str, Any], objects: Sequence[Any]) -> None:
+    def __init__(self, fields: Mapping[str, Any], values: MetricValues) -> None:
         super().__init__(fields)
-        self._objects = objects
+        self._values = values
 
-    def objects(self, example: Any) -> tuple[Any, Any, Any]:
+    def objects(self, example: Any) -> MetricValues:
         del example
-        plain, typed, value = self._objects
-        return plain, typed, value
+        return self._values
 
 
 def run_example(types: ProgramTypes, module: Any, example: TypedExample) -> DspyPrediction:
@@ -62,8 +76,7 @@ def run_example(types: ProgramTypes, module: Any, example: TypedExample) -> Dspy
     if isinstance(value, dspy.Example):
         for name, field in fields_of(value).items():
             value[name] = without_views(field)
-    predicted = dict(value) if isinstance(value, dspy.Example | Mapping) else {}
-    return DspyPrediction(_plain_fields(value), value, types, types_of(predicted) | example.passed_as)
+    return DspyPrediction(_plain_fields(value), value, types, types_of(predicted_fields(value)) | example.passed_as)
 
 
 def _plain_fields(value: Any) -> dict[str, Any]:
@@ -72,13 +85,40 @@ def _plain_fields(value: Any) -> dict[str, Any]:
         fields = dict(value)
     else:
         fields = (value if isinstance(value, dspy.Example) else dspy.Example({RETURN_VALUE: value})).toDict()
+    fields = {name: _with_placeholders(field, f"prediction.{name}") for name, field in fields.items()}
     return fields if current_options().keeps_enums else _without_enums(fields)
+
+
+def _with_placeholders(value: Any, where: str, depth: int = 4) -> Any:
+    """Replace the parts of a field that cannot be serialized, with a warning."""
+    if type(value) is str or _is_serializable(value):
+        return value
+    if depth > 0 and type(value) in (list, tuple):
+        return type(value)(_with_placeholders(item, where, depth - 1) for item in value)
+    if depth > 0 and type(value) is dict and _is_serializable(list(value)):
+        return {key: _with_placeholders(item, where, depth - 1) for key, item in value.items()}
+    kind = type(value).__name__
+    warn(
+        f"{where} holds a {kind}, which cannot be serialized, so a placeholder is stored; only an @app.metric gets "
+        "the object, unless you register its type (meshnode.register)"
+    )
+    return StandIn(kind, where)
+
+
+def _is_serializable(value: Any) -> bool:
+    try:
+        pack(value)
+    except InvalidInput:
+        return False
+    return True
 
 
 def stored_prediction(types: ProgramTypes, fields: Mapping[str, Any]) -> DspyPrediction:
     """Give the fields of an earlier run their types again."""
     predicted = typed_fields(fields, _matching_models(fields, types.classes) | types.fields, types.tools)
-    return DspyPrediction(fields, _as_returned(predicted), types, types_of(predicted))
+    prediction = DspyPrediction(fields, _as_returned(predicted), types, types_of(predicted))
+    prediction.is_inferred = not types.is_dspys
+    return prediction
 
 
 def restorer(metrics: Sequence[Any]) -> Callable[[Any, Any, bytes], Any]:
@@ -89,13 +129,14 @@ def restorer(metrics: Sequence[Any]) -> Callable[[Any, Any, bytes], Any]:
 
 def _restored(classes: Classes, example: Any, fields: Any, objects: bytes) -> Any:
     if objects:
-        return _Rebuilt(fields, decode(unpack(objects), classes, strict=False))
+        parts = decode(unpack(objects), classes, strict=False)
+        return _Rebuilt(fields, MetricValues(*parts[: len(MetricValues._fields)]))
     models = _matching_models(fields, classes)
     if not models and RETURN_VALUE not in fields:
         return fields
     predicted = typed_fields(fields, models, [])
     typed = dspy.Example(typed_fields(example, _matching_models(example, classes) | types_of(predicted), []))
-    return _Rebuilt(fields, [example, typed, _as_returned(predicted)])
+    return _Rebuilt(fields, MetricValues(example, typed, _as_returned(predicted)))
 
 
 def _as_returned(fields: dict[str, Any]) -> Any:

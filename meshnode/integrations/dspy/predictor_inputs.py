@@ -48,14 +48,14 @@ def typed_input(name: str, value: Any, annotation: Any, tools: Sequence[Any]) ->
             if has_class(annotation, kind):
                 problem = f"the input {name!r} needs a dspy.{kind.__name__} ({_reason(error)})"
                 raise InvalidInput(f"{problem}; {remedy}") from None
-        warn_of_invalid(name, annotation, error)
+        warn(invalid_value_warning(name, annotation, error))
         return value
 
 
-def warn_of_invalid(name: str, annotation: Any, error: ValueError) -> None:
-    """Warn that a field's value does not fit its type."""
-    shown = annotation.__name__ if isinstance(annotation, type) else annotation
-    warn(f"a value of {name!r} is not a valid {shown} ({_reason(error)}), so it was left unchanged; check the data")
+def invalid_value_warning(name: str, annotation: Any, error: ValueError) -> str:
+    """Return the warning that a field's value does not fit its type."""
+    shown = annotation.__name__ if isinstance(annotation, type) else textwrap.shorten(str(annotation), 120)
+    return f"a value of {name!r} is not a valid {shown} ({_reason(error)}), so it was left unchanged; check the data"
 
 
 def _reason(error: ValueError) -> str:

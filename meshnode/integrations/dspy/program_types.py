@@ -1,7 +1,8 @@
 """Gives the values of an example the types of a program's signatures: for `forward`, its predictors and its metric.
 
     a parameter of `forward` with an annotation    gets that type
-    any other parameter, and a metric              get a view, which is both the object and its JSON (`value_views`)
+    any other parameter                            gets a view, which is both the object and its JSON (`value_views`)
+    a metric                                       gets what its option `labels` selects (`metrics.arguments`)
     a predictor                                    gets the objects of its own signature (`predictor_inputs`)
 
 A `dspy.Example` keeps its own types, as it does in plain DSPy.
@@ -11,20 +12,25 @@ from __future__ import annotations
 
 import contextlib
 import inspect
-from collections.abc import Collection, Mapping
-from functools import cached_property
+from collections.abc import Mapping
+from functools import cached_property, partial
 from typing import Any
 
 import dspy
 from pydantic_core import to_jsonable_python
 
+from meshnode.core.run_warnings import warn
+from meshnode.core.text.cell_values import is_printed_collection
 from meshnode.core.text.suggestions import other_case
 from meshnode.integrations.dspy.codec import Classes
+from meshnode.integrations.dspy.label_types import check_labels, output_types
 from meshnode.integrations.dspy.originals import has_objects, unpack_original
-from meshnode.integrations.dspy.predictor_inputs import SETTING, CallerValues, typed_input, warn_of_invalid
+from meshnode.integrations.dspy.predictor_inputs import SETTING, CallerValues, typed_input
 from meshnode.integrations.dspy.structure import named_predictors, tools_of
 from meshnode.integrations.dspy.typed_values import converted, is_plain, is_text
 from meshnode.programs.tasks.expected_forms import expected_forms
+from meshnode.programs.tasks.metric_views import label_view
+from meshnode.programs.tasks.result import MetricValues
 from meshnode.programs.tasks.value_views import view_of
 
 #: Special arguments of `dspy.Predict`. Only "config" is allowed, and only with sampling settings.
@@ -35,7 +41,7 @@ class ProgramTypes:
     """The inputs and the field types of a program. Immutable.
 
     takes: whether each input is required. annotated: the types of `forward`. fields: those of the signatures that are
-    not text. labels: the outputs among them that JSON has no type for.
+    not text. outputs: see `output_types`. is_dspys: `forward` is DSPy's, and passes inputs and outputs on.
     """
 
     def __init__(self, module: Any, classes: Classes) -> None:
@@ -43,13 +49,13 @@ class ProgramTypes:
         signatures = [predictor.signature for predictor in named_predictors(module).values()]
         annotations = [(name, field.annotation) for one in signatures for name, field in one.fields.items()]
         self.fields = {name: kind for name, kind in reversed(annotations) if not is_text(kind)}
-        outputs = {name for one in signatures for name in one.output_fields}
-        self.labels = [name for name, kind in self.fields.items() if name in outputs and not is_plain(kind)]
+        self.outputs = output_types(signatures)
+        self.is_dspys = forward.__module__.startswith("dspy.")
         self.takes = _inputs_of(forward, signatures)
         self.annotated: dict[str, Any] = {}
         with contextlib.suppress(AttributeError, NameError, TypeError):  # unresolvable annotations
             self.annotated = inspect.get_annotations(forward, eval_str=True)
-        if forward.__module__.startswith("dspy."):  # it passes its inputs on
+        if self.is_dspys:
             self.annotated = self.fields
         self.classes = classes
         self.tools = list(tools_of(module).values())
@@ -73,6 +79,7 @@ class TypedExample:
         self._fields = fields
         self._original = unpack_original(original, fields, types.classes)
         self._given = {**fields, **self._original.values}
+        self._untyped = {name: value for name, value in self._given.items() if name not in self._original.exact}
         self.passed_as: dict[str, Any] = {}  # see `CallerValues`
         declared = self._original.inputs
         self.columns = {name: one for name, one in types.columns(fields).items() if not declared or one in declared}
@@ -96,13 +103,30 @@ class TypedExample:
         """Return a `dspy.Example`. observed: the types that a run has shown, for fields that no signature has."""
         kinds = {**observed, **self._types.fields}
         kinds |= {name: kind for name, kind in self._types.annotated.items() if not is_text(kind)}
-        untyped = {name: value for name, value in self._given.items() if name not in self._original.exact}
-        fields = self._given | typed_fields(untyped, kinds, self._types.tools, self._types.labels)
+        fields = self._given | typed_fields(self._untyped, kinds, self._types.tools)
         return dspy.Example(fields).with_inputs(*self._original.inputs or self.columns.values())
+
+    def metric_values(self, returned: Any, observed: Mapping[str, Any]) -> MetricValues:
+        """Pair this example with a result of the program. observed: see `as_dspy`."""
+        predicted = predicted_fields(returned)
+        labels = check_labels(self._untyped, {**types_of(predicted), **self._types.outputs}, predicted)
+        missing = {*self.columns, *self._types.outputs, *predicted} - self._given.keys()
+        columns = {name: other_case(name, self._given) for name in missing}
+        return MetricValues(
+            self.plain,
+            self.as_dspy(observed),
+            returned,
+            own=self._original.exact,
+            labels=labels.values,
+            columns={name: column for name, column in columns.items() if column is not None},
+            warnings=labels.warnings,
+            typed_warnings=labels.typed_warnings,
+        )
 
     def as_demo(self) -> tuple[dict[str, Any], bytes | None]:
         """Return the fields that differ in a demo that DSPy has saved, and an `Original` that restores them."""
         self.arguments()  # refuses what no run could use
+        warn(*check_labels(self._untyped, self._types.outputs, {}).warnings)
         typed = self.as_dspy()
         saved = as_saved(
             {
@@ -123,22 +147,28 @@ class TypedExample:
         if name in types.annotated:
             return value if is_exact else typed_input(name, value, types.annotated[name], types.tools)
         typed = value if is_exact else typed_fields({name: value}, types.fields, types.tools)[name]
+        if typed is not value and isinstance(value, str) and is_printed_collection(value):
+            return label_view(value, typed, types.forms, partial(_warn_of_input, name))  # up to 0.8.0, it stayed text
         return view_of(self.plain[column], typed, types.forms)
 
 
-def typed_fields(
-    fields: Mapping[str, Any], kinds: Mapping[str, Any], tools: list[Any], labels: Collection[str] = ()
-) -> dict[str, Any]:
-    """Convert each field that has a type. A value that does not fit stays as it is, with a warning for `labels`."""
+def _warn_of_input(name: str, use: str) -> None:
+    warn(f"the input {name!r} {use}; annotate that parameter of `forward` with its type, or with str")
+
+
+def typed_fields(fields: Mapping[str, Any], kinds: Mapping[str, Any], tools: list[Any]) -> dict[str, Any]:
+    """Convert each field that has a type. A value that does not fit stays as it is."""
     typed = dict(fields)
     for name, kind in kinds.items():
         if column := (name if name in fields else other_case(name, fields)):
-            try:
+            with contextlib.suppress(ValueError):
                 typed[column] = converted(fields[column], kind, tools)
-            except ValueError as error:
-                if name in labels and not isinstance(fields[column], list):  # a list may hold several right answers
-                    warn_of_invalid(name, kind, error)
     return typed
+
+
+def predicted_fields(returned: Any) -> dict[str, Any]:
+    """Return the fields of a program's result; none if it is a plain value."""
+    return dict(returned) if isinstance(returned, dspy.Example | Mapping) else {}
 
 
 def types_of(fields: Mapping[str, Any]) -> dict[str, Any]:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import enum
-import json
 import types
 from collections.abc import Iterator, Sequence
 from functools import lru_cache
@@ -13,6 +12,7 @@ from typing import Annotated, Any, Literal, Union, get_args, get_origin
 import dspy
 import pydantic
 
+from meshnode.core.text.cell_values import parse_cell
 from meshnode.core.text.media import MARKER
 from meshnode.core.user_types import StandIn
 
@@ -54,22 +54,29 @@ def has_class(annotation: Any, *kinds: type) -> bool:
 
 
 def converted(value: Any, annotation: Any, tools: Sequence[Any] = ()) -> Any:
+    """Like `validated`, but leave a value as it is if JSON can express the annotation, or the value is None."""
+    if value is None or is_text(annotation) or (not isinstance(value, str) and is_plain(annotation)):
+        return value
+    return validated(value, annotation, tools)
+
+
+def validated(value: Any, annotation: Any, tools: Sequence[Any] = ()) -> Any:
     """Return a value with the annotation's type. tools: those that it may name. Raises ValueError.
 
     A value that DSPy has already formatted for a prompt, as in a saved demo, stays as it is.
     """
-    if value is None or is_text(annotation) or (not isinstance(value, str) and is_plain(annotation)):
-        return value
     if _is_formatted(value) and not has_class(annotation, dspy.History):
         return value
     try:
         return _validated(value, annotation, tools)
-    except ValueError:
+    except ValueError as error:
         if not isinstance(value, str):
             raise
-        with contextlib.suppress(json.JSONDecodeError, RecursionError):  # a CSV cell holds JSON as text
-            return _validated(json.loads(value or "null"), annotation, tools)
-        raise
+        try:
+            held = parse_cell(value.strip() or "null")
+        except ValueError:
+            raise error from None
+    return _validated(held, annotation, tools)
 
 
 def _validated(value: Any, annotation: Any, tools: Sequence[Any]) -> Any:

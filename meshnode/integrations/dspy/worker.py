@@ -49,7 +49,6 @@ from meshnode.integrations.dspy.recording import (
 )
 from meshnode.integrations.dspy.settings import read as read_settings
 from meshnode.integrations.dspy.structure import classes_of, held_models, named_predictors
-from meshnode.integrations.dspy.typed_values import is_text
 from meshnode.integrations.dspy_metering import why_unmetered
 from meshnode.integrations.dspy_provider import PREFIX, SETTING, metering_node
 from meshnode.integrations.dspy_requests import OBSERVER_SETTING, redirected
@@ -194,10 +193,7 @@ class ServedProgram:
                 list(one.signature.output_fields),
                 str(getattr(one.lm or default, "model", "")).removeprefix(PREFIX),
                 len(one.signature.instructions) + len(dspy.ChatAdapter().format_field_description(one.signature)),
-                any(
-                    not is_text(field.annotation) and field.annotation is not dspy.Reasoning
-                    for field in one.signature.fields.values()
-                ),
+                any(field.annotation not in (str, dspy.Reasoning) for field in one.signature.fields.values()),
             )
             for name, one in named_predictors(self._module).items()
         ]

@@ -8,7 +8,7 @@ from typing import Any
 
 from consensus.selection.candidates import fields_of
 from meshnode.evaluation.metrics import Metric
-from meshnode.evaluation.metrics.arguments import as_fields
+from meshnode.evaluation.metrics.fields import as_fields
 from meshnode.evaluation.options import NO_METRIC
 from meshnode.optimization.demo_kinds import MAX_SET_BYTES, fitting
 from meshnode.optimization.demos.provenance import encode_demo

@@ -1,6 +1,9 @@
-"""Finds the values for which user code needs one form, because a view (see `value_views`) could not serve it.
+"""Guesses from its bytecode for which values user code needs one form, because no view (`value_views`) serves it.
 
 A view fails a test with `is`, has the hash of its string, and cannot have the length of both a list and its JSON text.
+
+This module is frozen: add no rule. It exists only so that code written for release 0.8.0 keeps working. Users say what
+they mean with the option `labels` of a metric, or with an annotation in `forward`, and then nothing here applies.
 """
 
 from __future__ import annotations
@@ -24,10 +27,14 @@ _PARSERS = ("loads", "literal_eval", "eval", "validate_json")
 
 
 class Forms(NamedTuple):
-    """objects: the types of which code gets the objects themselves. texts: those of which it gets a cell's text."""
+    """The types that code needs in one form.
+
+    objects: as the objects themselves. texts: as a cell's text. keys: with the objects' hashes.
+    """
 
     objects: tuple[type, ...] = ()
     texts: tuple[type, ...] = ()
+    keys: tuple[type, ...] = ()
 
 
 ANY_FORM = Forms()
@@ -42,7 +49,7 @@ def expected_forms(function: Any, owner: Any = None) -> Forms:
     if owner is None:
         return forms
     attributes = (inspect.getattr_static(owner, name, None) for name in names_in(function.__code__))
-    return forms._replace(objects=(*forms.objects, *_key_types(attributes)))
+    return forms._replace(keys=(*forms.keys, *_key_types(attributes)))
 
 
 @lru_cache(maxsize=256)
@@ -53,11 +60,11 @@ def _of_function(function: types.FunctionType) -> Forms:
     functions = ReferencedGlobals(function).functions or [function]
     names = {name for one in functions for name in names_in(one.__code__)}
     objects = {kind for one in functions for kind in _identity_types(one.__code__)}
-    objects.update(_key_types(one.__globals__.get(name) for one in functions for name in names_in(one.__code__)))
+    keys = set(_key_types(one.__globals__.get(name) for one in functions for name in names_in(one.__code__)))
     operations = {step.opname for one in functions for step in _steps(one.__code__)}
     if ("BUILD_SET" in operations or not names.isdisjoint(_SETS)) and names.isdisjoint(_TEXT_CONVERSIONS):
-        objects |= {enum.Enum, date}
-    return Forms(tuple(objects), () if names.isdisjoint(_PARSERS) else (list, dict))
+        keys |= {enum.Enum, date}
+    return Forms(tuple(objects), () if names.isdisjoint(_PARSERS) else (list, dict), tuple(keys))
 
 
 def _identity_types(code: types.CodeType) -> Iterator[type]:

@@ -35,7 +35,8 @@ class TaskOptions(msgspec.Struct, array_like=True, frozen=True):
     program's builder again. finds_budget_gaps: only build it, and return `Programs.describe`. traced: add the metric's
     feedback to its steps. batch: further packed (example, prediction) pairs to score; see `TaskReply.batch`.
     original: see `ProgramAdapter.original_of`. returns_objects: see `TaskReply.objects`. keeps_enums: the caller knows
-    an app's types; otherwise a DSPy program's enum members are returned as their values.
+    an app's types; otherwise a DSPy program's enum members are returned as their values. returns_labels: the caller
+    reads all fields of `MetricValues`; release 0.8.0 needs exactly the first three.
     """
 
     model: str = ""
@@ -51,6 +52,7 @@ class TaskOptions(msgspec.Struct, array_like=True, frozen=True):
     original: bytes | None = None
     returns_objects: bool = False
     keeps_enums: bool = False
+    returns_labels: bool = False
 
 
 def fact(kind: str, name: str, value: Any) -> Fact:

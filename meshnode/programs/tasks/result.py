@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from typing import Any
+from collections.abc import Mapping, Sequence
+from typing import Any, NamedTuple
 
 import msgspec
 
@@ -105,11 +106,33 @@ class Observed(msgspec.Struct, array_like=True, frozen=True):
     cached: bool = False
 
 
+class MetricValues(NamedTuple):
+    """An example and its prediction, in every form that a metric may need.
+
+    plain: the example's plain fields as they were given. typed: the library's example, with an object for each value
+    that JSON or a cell cannot express. returned: the program's result.
+    own: the fields whose objects came with the example. labels: its other labels, with exactly their declared types;
+    None if these are unknown. columns: the column of each field whose name has another letter case.
+    warnings: about labels, unless the metric takes them as written. typed_warnings: only if it takes them typed.
+    is_inferred: the result was stored as plain fields, and may have had other types than those it has now.
+    """
+
+    plain: Mapping[str, Any]
+    typed: Any
+    returned: Any
+    own: Sequence[str] = ()
+    labels: Mapping[str, Any] | None = None
+    columns: Mapping[str, str] = {}
+    warnings: Sequence[str] = ()
+    typed_warnings: Sequence[str] = ()
+    is_inferred: bool = False
+
+
 class TypedPrediction(dict[str, Any]):
     """The plain fields of a prediction, from a program whose library gives its metrics typed objects."""
 
-    def objects(self, example: Any) -> tuple[Any, Any, Any]:
-        """Return the example's plain fields as they were given, the typed example, and what the program returned."""
+    def objects(self, example: Any) -> MetricValues:
+        """Return the objects of this prediction and of its example."""
         raise NotImplementedError
 
     def packed_objects(self, example: Any) -> bytes:

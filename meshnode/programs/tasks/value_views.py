@@ -1,8 +1,8 @@
 """Values that are at once a typed object and the dict, list or string that stands for it.
 
-User code without annotations may expect either: a metric written for DSPy reads `order.customer`, and one written for
+User code without annotations may expect either: code written for DSPy reads `order.customer`, and code written for
 JSON reads `order["customer"]`. A view is a real dict, list or string. It also passes `isinstance` for the object's
-class, has its attributes and operators, and equals both.
+class, has its attributes and operators, and equals both. `metric_views` has the variants for users' metrics.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ _CONVERSIONS = {
     "__neg__": operator.neg,
     "__round__": round,
 }
-_OPERATORS = ("lt", "le", "gt", "ge", "add", "sub", "mul", "truediv", "floordiv", "mod", "pow")
+_OPERATORS = ("lt", "le", "gt", "ge", "add", "sub", "mul", "truediv", "floordiv", "mod", "pow", "and", "or", "xor")
 _MUTATORS = (
     "append", "extend", "insert", "remove", "pop", "popitem", "clear", "sort", "reverse", "update", "setdefault",
     "__setitem__", "__delitem__", "__iadd__", "__imul__", "__ior__",
@@ -55,10 +55,13 @@ class View:
         plain = self._plain.get(name) if isinstance(self._plain, dict) else None
         if name in self._changed or not isinstance(plain, dict | list):
             return field
-        value = view_of(plain, field)
+        value = self._field_view(plain, field)
         if type(value) in (list, dict) and (value is not field or hasattr(dict, name)):
             return _container_class(type(value))(value, self, name)  # type: ignore[arg-type]
         return value
+
+    def _field_view(self, plain: Any, typed: Any) -> Any:
+        return view_of(plain, typed)
 
     def __getattr__(self, name: str) -> Any:
         if isinstance(self._plain, dict) and name in self._plain and not hasattr(self._typed, name):
@@ -116,22 +119,37 @@ def _container_class(base: type) -> type:
 
 def view_of(plain: Any, typed: Any, forms: Forms = ANY_FORM) -> Any:
     """Return a value that serves as both."""
+
+    def one_value(plain: Any, typed: Any) -> Any:
+        if typed is None or type(plain) not in (dict, list, str):
+            return typed
+        if type(plain) is str and isinstance(typed, forms.texts):
+            return plain
+        if isinstance(typed, (type(plain), list, dict, *forms.objects, *forms.keys)):
+            return typed
+        return make_view(view_class(type(plain), type(typed)), plain, typed)  # type: ignore[arg-type]
+
+    return map_values(plain, typed, one_value)
+
+
+def map_values(plain: Any, typed: Any, convert: Callable[[Any, Any], Any]) -> Any:
+    """Replace each object inside lists and dicts by `convert(its plain value, the object)`."""
     if isinstance(typed, StandIn):
         return view_of(plain, types.SimpleNamespace(**typed.held)) if isinstance(typed.held, dict) else plain
-    if typed is plain or typed is None or type(plain) not in (dict, list, str):
+    if typed is plain:
         return typed
     if type(typed) is type(plain) is list and len(typed) == len(plain):
-        return _unless_unchanged(typed, [view_of(*pair, forms) for pair in zip(plain, typed, strict=True)])
+        return _unless_unchanged(typed, [map_values(*pair, convert) for pair in zip(plain, typed, strict=True)])
     if type(typed) is type(plain) is dict:
-        return _unless_unchanged(typed, {key: view_of(plain.get(key), one, forms) for key, one in typed.items()})
-    if type(plain) is str and isinstance(typed, forms.texts):
-        return plain
-    if isinstance(typed, (type(plain), list, dict, *forms.objects)):
-        return typed
-    view = _view_class(type(plain), type(typed))(_copied(plain))  # type: ignore[arg-type]
-    object.__setattr__(view, "_plain", plain)
-    object.__setattr__(view, "_typed", typed)
-    object.__setattr__(view, "_changed", set())
+        return _unless_unchanged(typed, {key: map_values(plain.get(key), one, convert) for key, one in typed.items()})
+    return convert(plain, typed)
+
+
+def make_view(kind: type, plain: Any, typed: Any, **attributes: Any) -> Any:
+    """Create a view of a `view_class`, or of its subclass with these further attributes."""
+    view = kind(_copied(plain))
+    for name, value in {"_plain": plain, "_typed": typed, "_changed": set(), **attributes}.items():
+        object.__setattr__(view, name, value)
     return view
 
 
@@ -167,7 +185,8 @@ def _unless_unchanged(original: Any, rebuilt: Any) -> Any:
 
 
 @lru_cache(maxsize=256)
-def _view_class(base: type, kind: type) -> type:
+def view_class(base: type, kind: type) -> type:
+    """Return the class of the views whose plain values and objects have these types."""
     members: dict[str, Any] = {name: _delegated(function) for name, function in _CONVERSIONS.items()}
     members["__dict__"] = property(_delegated(lambda typed: typed.__dict__))  # pydantic compares these
     for name in _OPERATORS:
@@ -189,11 +208,13 @@ def _delegated(function: Any) -> Callable[..., Any]:
 
 
 def _operator_methods(name: str) -> dict[str, Callable[..., Any]]:
+    operation = getattr(operator, f"__{name}__")
+
     def apply(*operands: Any) -> Any:
         try:
-            return getattr(operator, name)(*map(without_views, operands))
+            return operation(*map(without_views, operands))
         except TypeError:
-            return getattr(operator, name)(*(one._plain if isinstance(one, View) else one for one in operands))
+            return operation(*(one._plain if isinstance(one, View) else one for one in operands))
 
     return {f"__{name}__": apply, f"__r{name}__": lambda view, other: apply(other, view)}
 

@@ -13,7 +13,7 @@ import msgspec
 from meshnode.core.serialization import pack, unpack
 from meshnode.errors import MeshTimeout, Overloaded, UnknownMethod, Unreachable
 from meshnode.evaluation import metrics
-from meshnode.evaluation.metrics.arguments import Fields
+from meshnode.evaluation.metrics.fields import Fields
 from meshnode.evaluation.results import EvaluationResult
 from meshnode.evaluation.scheduler.messages import RunTask, TaskError, TaskReply
 from meshnode.mesh import Member, MemberChange, MemberState, Mesh

@@ -7,7 +7,7 @@ import pytest
 from meshnode.core.serialization import pack, unpack
 from meshnode.errors import InvalidInput
 from meshnode.evaluation.metrics import exact
-from meshnode.evaluation.metrics.arguments import as_fields
+from meshnode.evaluation.metrics.fields import as_fields
 from meshnode.evaluation.metrics.precheck import metric_mismatch
 from meshnode.optimization.data_split import find_inputs
 from meshnode.programs.tasks.inputs import case_tolerant

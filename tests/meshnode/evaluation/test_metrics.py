@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from meshnode.errors import UnknownMethod
 from meshnode.evaluation.metrics import METRICS, choice, contains, exact, f1, find, number, score, semantic, semantic_by
 from meshnode.evaluation.metrics.answer_extraction import choice_of, number_of
-from meshnode.evaluation.metrics.arguments import Fields
+from meshnode.evaluation.metrics.fields import Fields
 
 
 def pair(right: Any, predicted: Any) -> tuple[Fields, Fields]:

@@ -84,7 +84,7 @@ def test_a_built_in_metric_compares_typed_values(name, vendor):
 @pytest.mark.parametrize(
     ("name", "metric"),
     [
-        ("flag", lambda gold, found: gold.result == found.result and not gold.result and gold.result == "false"),
+        ("flag", lambda gold, found: gold.result == found.result and gold.result == "false"),
         ("flag", lambda gold, found: gold.result is False),
         ("number", lambda gold, found: gold.result * 2 == 4 == len(range(gold.result)) + int(gold.result.strip())),
         ("number", lambda gold, found: str(found.result) == gold.result == found.result),
@@ -93,7 +93,7 @@ def test_a_built_in_metric_compares_typed_values(name, vendor):
         ("numbers", lambda gold, found: json.loads(gold.result) == found.result),
         (
             "model",
-            lambda gold, found: f"{gold.result}" == f"{found.result}" and json.loads(gold.result)["color"] == "g",
+            lambda gold, found: gold.result == found.result and json.loads(f"{gold.result}")["color"] == "g",
         ),
     ],
 )
@@ -105,8 +105,8 @@ def test_a_metric_reads_a_csv_cell_as_its_type_or_as_text(name, metric, vendor):
 def test_a_doubtful_key_and_an_invalid_label_get_a_warning(mesh, vendor):
     data = [rows("enum")[0], rows("enum")[2] | {"result": "Red"}]
     result = mesh.evaluate("enum", data, metric=lambda gold, found: {Color.RED: 1}.get(gold.result, 0))
-    key, label = sorted(result.warnings)
-    assert "a Color from the data was used as a key" in key
+    label, key = sorted(result.warnings)
+    assert "'result' is used as a key" in key
     assert "'result' is not a valid Color" in label
 
 

@@ -1,0 +1,84 @@
+"""Checks the labels of a data file against the outputs of a program's signatures."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Mapping, Sequence
+from typing import Any, NamedTuple
+
+from meshnode.core.text.cell_values import parse_cell
+from meshnode.core.text.suggestions import other_case
+from meshnode.integrations.dspy.predictor_inputs import invalid_value_warning
+from meshnode.integrations.dspy.typed_values import validated
+
+
+class CheckedLabels(NamedTuple):
+    """values: the labels by column, as objects if they fit their types. For the warnings, see `MetricValues`."""
+
+    values: dict[str, Any]
+    warnings: list[str]
+    typed_warnings: list[str]
+
+
+def output_types(signatures: Sequence[Any]) -> dict[str, Any]:
+    """Return the annotation of each output, unless the signatures disagree about it."""
+    found: dict[str, list[Any]] = {}
+    for signature in signatures:
+        for name, field in signature.output_fields.items():
+            found.setdefault(name, []).append(field.annotation)
+    return {name: kinds[0] for name, kinds in found.items() if all(kind == kinds[0] for kind in kinds)}
+
+
+def check_labels(written: Mapping[str, Any], kinds: Mapping[str, Any], predicted: Mapping[str, Any]) -> CheckedLabels:
+    """Give each label its type in `kinds`. predicted: the fields of the row's prediction, if there is one."""
+    checked = CheckedLabels({}, [], [])
+    for name in {**kinds, **predicted}:
+        column = name if name in written else other_case(name, written)
+        if column is None:
+            continue
+        label = written[column]
+        checked.values[column] = label
+        if name in kinds:
+            try:
+                checked.values[column] = _one_or_several(label, kinds[name])
+            except ValueError as error:
+                is_text = kinds[name] is str and label is not None  # built-in metrics compare any value as text
+                warnings = checked.typed_warnings if is_text else checked.warnings
+                warnings.append(invalid_value_warning(name, kinds[name], error))
+                continue
+        label = checked.values[column]
+        value = predicted.get(name)
+        if type(label) is not str or value is None:
+            continue
+        if type(value) is str and not value.startswith("[") and _is_list(label):
+            checked.warnings.append(
+                f"a value of {name!r} looks like a list, but is compared as text; if it holds several right "
+                f"answers, give --map {name}:json={column}"
+            )
+        elif type(value) is not str and kinds.get(name, str) is str:
+            checked.typed_warnings.append(
+                f"{name!r} stays text, because the signatures do not give it the type of its prediction, "
+                f"{type(value).__name__}; convert it with --map {name}:TYPE={column}, or in the metric with "
+                'labels="written"'
+            )
+    return checked
+
+
+def _one_or_several(label: Any, kind: Any) -> Any:
+    """Convert a label, or a list of several right ones. Raises ValueError."""
+    if kind == str | None and label == "":  # a cell has no other way to hold None
+        return None
+    try:
+        return validated(label, kind)
+    except ValueError:
+        with contextlib.suppress(ValueError):
+            if isinstance(label, list) and label:
+                return [validated(one, kind) for one in label]
+        raise
+
+
+def _is_list(text: str) -> bool:
+    try:
+        return text.startswith("[") and isinstance(parse_cell(text), list)
+    except ValueError:
+        return False

@@ -1,0 +1,115 @@
+"""Labels that do not fit their types, lists in cells, and predictions that cannot be serialized."""
+
+import threading
+from typing import Literal
+
+import dspy
+import pytest
+
+from meshnode.core.run_warnings import RunWarnings
+from meshnode.core.serialization import pack, unpack
+from meshnode.core.user_types import StandIn
+from meshnode.evaluation.metrics.results import measure, resolve
+from meshnode.integrations.dspy.worker import ServedProgram
+from meshnode.programs.metric_labels import with_labels
+
+
+def returning(value, *kinds):
+    """Return a program with a predictor for each type of answer."""
+
+    class Program(dspy.Module):
+        def __init__(self):
+            self.steps = [dspy.Predict(dspy.Signature({"answer": (kind, dspy.OutputField())})) for kind in kinds]
+
+        def forward(self):
+            return dspy.Prediction(answer=value)
+
+    return ServedProgram(Program(), [])
+
+
+def same(gold, found):
+    return gold.answer == found.answer
+
+
+def scored(program, label, metric=same):
+    row = {"answer": label}
+    with RunWarnings().as_current() as warnings:
+        return measure(resolve(metric), row, program(row))[0], " ".join(warnings)
+
+
+@pytest.mark.parametrize(
+    ("kind", "value", "label"),
+    [
+        (list[str], ["a", "b"], "a, b"),
+        (list[str], [], ""),
+        (list[int], [1], ["one"]),
+        (list[Literal["a"]], ["a"], "['A']"),
+        (Literal["a", "b"], "a", "c"),
+        (Literal["a", "b"], "a", ["a", "c"]),
+        (bool, True, "maybe"),
+        (int, 1, "1.5"),
+        (int, 1, None),
+        (float, 1.5, "1,5"),
+        (dict[str, int], {}, "[]"),
+    ],
+)
+def test_a_label_that_does_not_fit_warns_unless_it_is_taken_as_written(kind, value, label):
+    program = returning(value, kind)
+    for metric in ("exact", same, with_labels(same, "typed")):
+        assert "'answer' is not a valid" in scored(program, label, metric)[1]
+    assert scored(program, label, with_labels(same, "written")) == (0, "")
+
+
+@pytest.mark.parametrize(
+    ("kind", "value", "label"),
+    [
+        (list[str], ["a", "b"], "['a', 'b']"),
+        (list[str], ["a", "b"], "['a' 'b']"),
+        (set[str], set(), "set()"),
+        (int, 3, "3.0"),
+        (Literal["1", "2"], "1", "1"),
+        (Literal[1, 2], 1, "1"),
+        (int | None, None, ""),
+    ],
+)
+def test_a_cell_that_pandas_wrote_is_read(kind, value, label):
+    for metric in ("exact", same, with_labels(same, "typed")):
+        assert scored(returning(value, kind), label, metric) == (1, "")
+
+
+@pytest.mark.parametrize(("kind", "value", "label"), [(str, "4", 4), (str, "4", ["four", 4]), (int, 4, [3, 4])])
+def test_a_built_in_metric_takes_numbers_and_several_answers_without_a_warning(kind, value, label):
+    assert scored(returning(value, kind), label, "exact") == (1, "")
+
+
+def test_several_answers_in_a_cell_get_advice():
+    assert "--map answer:json=answer" in scored(returning("4", str), "['four', '4']", "exact")[1]
+
+
+@pytest.mark.parametrize("kinds", [(), (str,), (str, bool), (bool, int)])
+def test_a_type_that_the_signatures_leave_open_is_not_guessed(kinds):
+    score, warning = scored(returning(True, *kinds), "1", with_labels(same, "typed"))
+    assert score == 0
+    assert "'answer' stays text" in warning
+
+
+@pytest.mark.parametrize("read", [list, lambda cell: cell.strip("[']").split("', '")])
+def test_forward_reads_a_list_that_pandas_wrote_as_a_list_or_as_text(read):
+    class Program(dspy.Module):
+        def __init__(self):
+            self.step = dspy.Predict("tags: list[str] -> answer")
+
+        def forward(self, tags):
+            return {"answer": read(tags)}
+
+    assert ServedProgram(Program(), [])({"tags": "['a', 'b']"}) == {"answer": ["a", "b"]}
+
+
+def test_an_object_reaches_the_metric_and_is_stored_as_a_placeholder():
+    lock = threading.Lock()
+    program = returning([{"text": "kept", "source": lock}])
+    score, warning = scored(program, "", lambda _, found: found.answer[0]["source"] is lock)
+    assert score == 1
+    assert "prediction.answer holds a lock" in warning
+    stored = unpack(pack(dict(program({}))))
+    assert stored == {"answer": [{"text": "kept", "source": StandIn("lock", "prediction.answer")}]}
