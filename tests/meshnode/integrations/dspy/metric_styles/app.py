@@ -1,0 +1,20 @@
+"""Declares each style as a metric. It also runs with the code of earlier releases, which have no `labels`."""
+
+import inspect
+
+import meshnode
+
+from .program import Reader, is_typed, is_written
+from .styles import STYLES
+
+app = meshnode.App()
+app.program("read")(Reader)
+for name, metric in STYLES.items():
+    app.metric(name)(metric)
+
+if "labels" in inspect.signature(app.metric).parameters:
+    app.metric("is_typed", labels="typed")(is_typed)
+    app.metric("is_written", labels="written")(is_written)
+    for name, metric in STYLES.items():
+        app.metric(f"{name}.typed", labels="typed")(metric)
+        app.metric(f"{name}.written", labels="written")(metric)

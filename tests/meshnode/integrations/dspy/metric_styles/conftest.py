@@ -1,0 +1,18 @@
+"""One node with the app, and a client without it."""
+
+import contextlib
+
+import pytest
+
+import meshnode
+from tests.e2e.conftest import Cluster
+from tests.support.waiting import wait_until
+
+
+@pytest.fixture(scope="package")
+def mesh(tmp_path_factory):
+    with contextlib.closing(Cluster(tmp_path_factory.mktemp("styles"))) as cluster:
+        cluster.start("node-1", app=f"{__package__}.app:app", arguments=("--workers", "1"))
+        with meshnode.connect(cluster.nodes[0].seed) as mesh:
+            wait_until(lambda: any(one.slots for one in mesh.members()), "a worker")
+            yield mesh
