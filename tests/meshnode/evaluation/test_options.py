@@ -127,7 +127,8 @@ async def test_node_validates_arguments_like_the_client():
 )
 def test_every_declared_option_has_a_default(declared, request_type):
     derived = {"warnings", "is_limit_given", "chooses_size"}  # from the state and max_demos
-    assert declared.__annotations__.keys() - {"budget"} == set(request_type.__struct_fields__) - derived
+    resolved = {"budget", "labels"}  # into another option
+    assert declared.__annotations__.keys() - resolved == set(request_type.__struct_fields__) - derived
 
 
 def test_budget_is_an_alias_of_dollars_in_evaluate_and_of_trials_in_optimize():
