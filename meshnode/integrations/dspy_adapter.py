@@ -9,8 +9,7 @@ import os
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
-from meshnode.integrations.dspy_hooks import EXECUTION, wrap
-from meshnode.integrations.dspy_media_guard import guard_downloads, guard_files
+from meshnode.integrations.dspy_patches import hooks, table
 from meshnode.integrations.dspy_provider import register_in_worker, register_placeholder
 from meshnode.models.cache import WAIT_VARIABLE
 from meshnode.programs.adapters import register_adapter
@@ -20,14 +19,10 @@ if TYPE_CHECKING:
 
 
 def install() -> None:
-    """Register the `mesh/NAME` provider with DSPy, and the DSPy adapter with meshnode."""
-    from meshnode.integrations import dspy_metering, dspy_upstream
-    from meshnode.integrations.dspy_requests import observe_requests
-
+    """Patch DSPy, register the `mesh/NAME` provider with it, and register the DSPy adapter with meshnode."""
     register_placeholder()
-    observe_requests()
-    dspy_upstream.install()
-    dspy_metering.install()
+    for feature in (table.REQUESTS, table.CACHE_HITS, table.MESH_MODELS, table.METERING):
+        hooks.install(feature)
     register_adapter(_DspyAdapter())
 
 
@@ -40,7 +35,7 @@ class _DspyAdapter:
     def adapt(self, program: Any, app: App, name: str) -> Callable[[Mapping[str, Any]], Any]:
         from meshnode.integrations.dspy.worker import adapt
 
-        guard_files()
+        hooks.install(table.FILE_GUARD)
         return adapt(program, app, name)
 
     def name_of(self, program: Any) -> str | None:
@@ -69,17 +64,9 @@ class _DspyAdapter:
         return restorer(metrics)
 
     def on_worker_start(self) -> None:
-        guard_files()
-        guard_downloads()
+        hooks.install(table.FILE_GUARD)
+        if table.DOWNLOAD_LIMIT not in os.environ:
+            hooks.install(table.DOWNLOAD_GUARD)
         register_in_worker()
         if WAIT_VARIABLE in os.environ:
-            wrap(EXECUTION, "_cached", _through_shared_cache)
-
-
-def _through_shared_cache(original: Callable[..., Any], lm: Any, call: Any, *args: Any) -> Any:
-    """Join the shared cache at the first lookup, also in a program that is a plain function."""
-    if call.cache:
-        from meshnode.integrations.dspy.cache_setup import share_in_worker
-
-        share_in_worker()
-    return original(lm, call, *args)
+            hooks.install(table.WORKER_CACHE)

@@ -95,12 +95,23 @@ class DirectRequests:
         state = _InFlight(call := _DirectCall(**fields, is_adjustable=request.may_lower_output))
         if call.origin.run:
             await self._limits.catch_up(call.origin.run)
+        if request.why_unmetered and await self._has_budget(call):
+            raise InvalidInput(request.why_unmetered)
         task = asyncio.create_task(self._tracked(backend, call, state))
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
         admission = await self._next_send(task, state)
         assert admission is not None, "a request is either sent or refused"
         return admission
+
+    async def _has_budget(self, call: Call) -> bool:
+        if call.origin.has_budget or call.origin.inner_has_budget:
+            return True
+        try:
+            limited = await self._limits.rules(accounts_of(call), is_paid=True)
+        except NoLeader:
+            return self._limits.may_limit(accounts_of(call))
+        return any(rules.money for _, rules in limited)
 
     async def _next_send(self, task: asyncio.Task[Answer], state: _InFlight) -> Admission | None:
         """Wait until a request may be sent, or until its last response has been accounted for."""

@@ -16,11 +16,13 @@ class DirectRequest(msgspec.Struct, array_like=True, frozen=True):
     """A request that its caller sends itself. call: describes it, for the estimate. base: its server, for the price.
 
     may_lower_output: the caller can send it with a lower output limit, and again if that limit cuts it short.
+    why_unmetered: the caller cannot report its usage, so any budget refuses it with this message.
     """
 
     call: Call
     base: str | None = None
     may_lower_output: bool = False
+    why_unmetered: str = ""
 
 
 class Settlement(msgspec.Struct, array_like=True, frozen=True):

@@ -28,7 +28,7 @@
     file_loading         loads a result file into a script's own program
     script_program       runs a script's own module for their search
     evaluation_store     stores the outcome of mesh.Evaluate as a run
-    internals            guarded access to private DSPy and LiteLLM APIs
+    internals            access to private attributes of DSPy; the patches are in `dspy_patches`
 
 The integration point is `Module.forward`, so DSPy keeps its own threads, metrics, ordering and progress bars.
 

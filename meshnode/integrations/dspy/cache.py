@@ -1,7 +1,7 @@
 """Shares DSPy's cache across the mesh, so that each response is paid for only once.
 
 `MeshCache` wraps the local cache, queries the mesh on a miss, and stores mesh hits locally. It uses DSPy's key, with
-the identity of a mesh model or else the base URL (see `dspy_upstream`), and without the API key.
+the identity of a mesh model or else the base URL (see `dspy_patches.upstream`), and without the API key.
 
 Values are sent as JSON in one of these schemas, never as pickle:
 
@@ -26,8 +26,8 @@ from dspy.clients import Cache
 from msgspec import UNSET, Struct, UnsetType
 
 from meshnode.core.logs import get_logger
-from meshnode.integrations.dspy import internals
-from meshnode.integrations.dspy_upstream import with_server
+from meshnode.integrations.dspy_patches import hooks, table
+from meshnode.integrations.dspy_patches.upstream import with_server
 
 log = get_logger("meshnode.dspy")
 
@@ -120,8 +120,8 @@ class MeshCache(Cache):
 
 
 def share(source: MeshCacheClient) -> MeshCache:
-    """Wrap this process's DSPy cache with the mesh cache. Raises `internals.Missing`."""
-    internals.use(internals.SHARED_CACHE)  # fail early
+    """Wrap this process's DSPy cache with the mesh cache. Raises Missing."""
+    hooks.require(table.SHARED_CACHE)  # fail early
     # DSPy creates its cache on first access, so read it before replacing it.
     made = MeshCache(unshared(dspy.cache), source)
     dspy.cache = made
@@ -250,7 +250,7 @@ def encode(value: Any, kind: Kind) -> bytes:
 
 def decode(data: bytes, kind: Kind) -> Any:
     """Deserialize a cache value. Raises Refused for invalid data."""
-    read_record, written_format, get_litellm = internals.use(internals.SHARED_CACHE)
+    read_record, written_format, get_litellm = hooks.use(table.SHARED_CACHE)
     try:
         envelope = _DECODE(data)
         match envelope:

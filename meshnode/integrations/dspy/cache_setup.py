@@ -13,8 +13,8 @@ import dspy
 from meshnode.core.host.setup_advice import start_with
 from meshnode.core.logs import get_logger
 from meshnode.errors import MeshError
-from meshnode.integrations.dspy import internals
 from meshnode.integrations.dspy.cache import MeshCache, share, unshare
+from meshnode.integrations.dspy_patches import hooks, table
 from meshnode.mesh import Mesh
 from meshnode.models.cache.service import LmCache
 from meshnode.models.cache.worker_client import from_environment
@@ -97,5 +97,5 @@ def share_in_worker() -> None:
     """Connect a worker's DSPy cache to its node's shared cache, if any. Idempotent."""
     with _lock:
         client = from_environment()
-        if client is not None and internals.works(internals.SHARED_CACHE) and not isinstance(dspy.cache, MeshCache):
+        if client is not None and hooks.works(table.SHARED_CACHE) and not isinstance(dspy.cache, MeshCache):
             share(client)

@@ -22,6 +22,7 @@ from meshnode.integrations.dspy.codec import TOOL, Classes, decode, encode_lossy
 from meshnode.integrations.dspy.lm_serialization import CONNECTION
 from meshnode.integrations.dspy.signatures import signature_as_data_lossy, signature_from_data
 from meshnode.integrations.dspy.structure import classes_of, held_models, submodules
+from meshnode.integrations.dspy_patches import hooks, table
 
 log = get_logger("meshnode.dspy")
 
@@ -58,7 +59,7 @@ class EventRecorder(BaseCallback):
         self._indices = {id(part): index for index, part in enumerate(submodules(module))}
         self._open: dict[str, dict[str, Any]] = {}
         self._has_begun = False
-        self._active_call, self._serde = internals.use(internals.CALLBACKS)
+        self._active_call, self._serde = hooks.use(table.CALLBACKS)
         for kind in KINDS:
             setattr(self, f"on_{kind}_start", self._start_handler(kind))
             setattr(self, f"on_{kind}_end", self._end)
@@ -128,7 +129,7 @@ class _Replay:
         self._parts = submodules(module)
         self._models = [lm for lm in (*held_models(module), dspy.settings.lm, *models) if lm is not None]
         self._callbacks = callbacks
-        self._active_call, self._serde = internals.use(internals.CALLBACKS)
+        self._active_call, self._serde = hooks.use(table.CALLBACKS)
 
     def deliver(self, events: Sequence[Mapping[str, Any]]) -> None:
         for event in events:

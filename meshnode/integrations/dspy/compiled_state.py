@@ -12,7 +12,7 @@ from meshnode.integrations.dspy import demos, state
 from meshnode.integrations.dspy.codec import NotSerializable
 from meshnode.integrations.dspy.nearest import WithNearestDemos, take_retrieval
 from meshnode.integrations.dspy.structure import classes_of, named_predictors
-from meshnode.integrations.dspy_requests import redirected
+from meshnode.integrations.dspy_patches.requests import redirected
 from meshnode.programs.nearest_demos import Retrieval
 from meshnode.programs.state_validation import split_model
 

@@ -24,7 +24,7 @@ from meshnode.evaluation.scheduler.messages import RunTask, TaskReply
 from meshnode.evaluation.scheduler.node_tracker import NodeTracker
 from meshnode.evaluation.scheduler.plan import Plan, SchedulerLimits
 from meshnode.integrations.dspy.worker import REPLY
-from meshnode.integrations.dspy_requests import observer_here
+from meshnode.integrations.dspy_patches.requests import observer_here
 from meshnode.mesh import Mesh
 from meshnode.programs.tasks.observation import TaskObserver, TaskOptions
 

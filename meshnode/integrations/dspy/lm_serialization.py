@@ -15,8 +15,8 @@ import dspy
 from meshnode.core.text.redaction import register_secret
 from meshnode.errors import InvalidInput
 from meshnode.integrations.dspy.codec import NotSerializable
+from meshnode.integrations.dspy_patches.upstream import plain_name
 from meshnode.integrations.dspy_provider import PREFIX, base_of, is_registered, upstream_at
-from meshnode.integrations.dspy_upstream import plain_name
 from meshnode.models.routing.upstream_identity import Upstream
 from meshnode.programs.tasks.observation import SAMPLING
 

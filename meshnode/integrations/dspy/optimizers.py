@@ -21,9 +21,9 @@ import dspy
 from dspy.evaluate import EvaluationResult
 
 from meshnode.evaluation.options import RunOptions, check_options
-from meshnode.integrations.dspy import internals
 from meshnode.integrations.dspy.evaluation_store import EvaluationRecord
-from meshnode.integrations.dspy_requests import OBSERVER_SETTING
+from meshnode.integrations.dspy_patches import hooks, table
+from meshnode.integrations.dspy_patches.requests import OBSERVER_SETTING
 
 
 class MeshEvaluate(dspy.Evaluate):
@@ -108,7 +108,7 @@ class MeshBootstrapFewShot(dspy.BootstrapFewShot):
         self._mesh_slots = mesh_slots
         self._window = window
         self._ahead: _Lookahead | None = None
-        internals.works(internals.AHEAD)  # warns if DSPy no longer calls the overrides below
+        hooks.works(table.BOOTSTRAP)  # warns if DSPy no longer calls the overrides below
 
     def _bootstrap(self, *, max_bootstraps: int | None = None) -> None:
         wanted = max_bootstraps or self.max_bootstrapped_demos

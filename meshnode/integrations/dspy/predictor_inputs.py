@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import contextlib
-import functools
 import textwrap
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import dspy
@@ -13,6 +12,7 @@ import dspy
 from meshnode.core.run_warnings import warn
 from meshnode.errors import InvalidInput
 from meshnode.integrations.dspy.typed_values import converted, has_class, is_text
+from meshnode.integrations.dspy_patches import hooks, table
 from meshnode.programs.tasks.value_views import without_views
 
 SETTING = "_mesh_caller_values"  # the DSPy setting that holds `CallerValues`; the "_" prefix keeps it local
@@ -76,22 +76,13 @@ def with_media(fields: Mapping[str, Any], signature: Any) -> dict[str, Any]:
     return typed
 
 
-@functools.cache
 def convert_predictor_inputs() -> None:
     """Wrap the calls of all predictors, once. Outside the run of an example, they only replace views by objects."""
-    call = dspy.Predict.__call__
-    acall = dspy.Predict.acall
+    hooks.install(table.TYPED_INPUTS)
 
-    @functools.wraps(call)
-    def typed_call(self: Any, /, *args: Any, **inputs: Any) -> Any:
-        return call(self, *args, **_typed_inputs(self.signature, inputs))
 
-    @functools.wraps(acall)
-    async def typed_acall(self: Any, /, *args: Any, **inputs: Any) -> Any:
-        return await acall(self, *args, **_typed_inputs(self.signature, inputs))
-
-    dspy.Predict.__call__ = typed_call
-    dspy.Predict.acall = typed_acall
+def _typed_call(original: Callable[..., Any], predictor: Any, /, *args: Any, **inputs: Any) -> Any:
+    return original(predictor, *args, **_typed_inputs(predictor.signature, inputs))
 
 
 def _typed_inputs(signature: Any, inputs: dict[str, Any]) -> dict[str, Any]:

@@ -17,9 +17,9 @@ from meshnode.integrations.dspy.codec import Classes, encode_lossy
 from meshnode.integrations.dspy.internals import UsageTracker
 from meshnode.integrations.dspy.signatures import signature_as_data_lossy
 from meshnode.integrations.dspy.structure import named_predictors, submodules
-from meshnode.integrations.dspy_hooks import wrap, wrap_in_closure
+from meshnode.integrations.dspy_patches import hooks, table
+from meshnode.integrations.dspy_patches.requests import OBSERVER_SETTING
 from meshnode.integrations.dspy_provider import SETTING
-from meshnode.integrations.dspy_requests import OBSERVER_SETTING
 from meshnode.programs.tasks.observation import current_observer
 from meshnode.programs.tasks.ownership import current_owner
 
@@ -92,9 +92,7 @@ def _callbacks_of_user(original: Callable[[Any], Any], instance: Any) -> Any:
     return [callback for callback in callbacks if not isinstance(callback, FailureCallback)]
 
 
-wrap("dspy.utils.callback", "_get_active_callbacks", _callbacks_of_user)
-for _method in (dspy.Tool.__call__, dspy.Tool.acall):  # in DSPy 3.4, each method has its own copy of that function
-    wrap_in_closure(_method, "_get_active_callbacks", _callbacks_of_user)
+hooks.install(table.TOOL_TRACEBACKS)
 
 
 class Recording:

@@ -8,8 +8,8 @@ from typing import Any, NamedTuple
 from urllib.parse import urlsplit
 
 from meshnode.detached.repointed_models import Fingerprints, repointed
+from meshnode.integrations.dspy_patches.upstream import with_server
 from meshnode.integrations.dspy_provider import PREFIX
-from meshnode.integrations.dspy_upstream import with_server
 from meshnode.models.gateway_address import BASE_VARIABLE
 from meshnode.models.routing.advertisements import fingerprint
 

@@ -32,13 +32,13 @@ from meshnode.errors import BudgetUsedUp, InvalidInput
 from meshnode.evaluation.metrics.results import measure
 from meshnode.evaluation.results import Spent
 from meshnode.evaluation.scheduler.messages import RunTask, TaskError, TaskReply
-from meshnode.integrations.dspy import internals
 from meshnode.integrations.dspy.demos import demos_of, steps_of
 from meshnode.integrations.dspy.nearest import WithNearestDemos
 from meshnode.integrations.dspy.recording import MetricsUsageTracker
 from meshnode.integrations.dspy.structure import named_predictors
 from meshnode.integrations.dspy.wide_gepa import propose_whole
-from meshnode.integrations.dspy_requests import OBSERVER_SETTING, observe_requests
+from meshnode.integrations.dspy_patches import hooks, table
+from meshnode.integrations.dspy_patches.requests import OBSERVER_SETTING
 from meshnode.models.limits.prices import cost_of
 from meshnode.optimization.demo_kinds import LARGER
 from meshnode.optimization.demos.round_spec import BOOTSTRAP
@@ -73,7 +73,8 @@ class ScriptProgram:
         reflection_lm: Any = None,
         budget_usd: float | None = None,
     ) -> None:
-        observe_requests()
+        if budget_usd is not None:
+            hooks.require(table.METERING)
         self.slots = slots
         self.inputs: list[str] = []
         self.demos = [_as_row(demo) for one in named_predictors(student).values() for demo in one.demos]
@@ -283,7 +284,7 @@ class ScriptProgram:
         name, runs = wanted["predictor"], [self._runs[key] for key in wanted["runs"]]
         candidate, records = {name: wanted["instructions"]}, []
         try:
-            [adapter] = internals.use(internals.GEPA_ADAPTER)
+            [adapter] = hooks.use(table.GEPA_ADAPTER)
             for run in runs:
                 if any(step[0] == name for step in run["steps"]):
                     feedback, rng = {name: partial(self._feedback, name, run)}, random.Random(wanted["runs"][0])

@@ -19,7 +19,8 @@ from meshnode.errors import MeshError
 from meshnode.integrations.dspy.journal import ForwardJournal
 from meshnode.integrations.dspy.link import Link
 from meshnode.integrations.dspy.replayed_models import MeshModels
-from meshnode.integrations.dspy_metering import UNPRICED, why_unmetered
+from meshnode.integrations.dspy_patches import hooks, table
+from meshnode.integrations.dspy_patches.metering import UNPRICED, why_unmetered
 from meshnode.integrations.dspy_provider import PREFIX, charging_to
 from meshnode.mesh import Mesh
 from meshnode.models.limits.price_list import find_listed
@@ -65,6 +66,8 @@ class DspySession:
     def __enter__(self) -> DspySession:
         if self._link.journal is not None:
             raise MeshError("a session is open already; close it before opening another")
+        if self._budget_usd is not None:  # now, because DSPy scores a refused call as 0 and continues
+            hooks.require(table.METERING)
         models = self._link.wait(_fingerprints(self._link.mesh))
         with ExitStack() as stack:
             stack.enter_context(collect_warnings(log.warning))

@@ -14,7 +14,8 @@ import dspy
 from meshnode.core.logs import get_logger
 from meshnode.errors import InvalidInput
 from meshnode.integrations.dspy import internals
-from meshnode.integrations.dspy_requests import OBSERVER_SETTING, observe_requests
+from meshnode.integrations.dspy_patches import hooks, table
+from meshnode.integrations.dspy_patches.requests import OBSERVER_SETTING
 from meshnode.optimization.reflective import MINIBATCH, require_gepa, width_for_threads
 from meshnode.optimization.reflective.contents import without_thinking
 from meshnode.optimization.reflective.reflection_tasks import CUT_OFF
@@ -55,7 +56,7 @@ class MeshGEPA(dspy.GEPA):
         from meshnode.optimization.reflective.wide_steps import BestNewChild, WideSampling  # needs a recent gepa
 
         own = self.custom_instruction_proposer
-        [adapter] = internals.use(internals.GEPA_ADAPTER)
+        [adapter] = hooks.use(table.GEPA_ADAPTER)
         stock = adapter(student, self.metric_fn, {}, reflection_lm=self.reflection_lm, custom_instruction_proposer=own)
         kind = _ConcurrentBuiltIn if own is None or isinstance(own, _BuiltIn) else _ConcurrentProposer
         num_threads = self.num_threads or self._mesh_threads()
@@ -87,7 +88,6 @@ class MeshGEPA(dspy.GEPA):
 
 def propose_whole(propose: Callable[..., Texts], candidate: Texts, records: Records, names: list[str]) -> Texts:
     """Call a proposer, and return nothing if a response was cut off. DSPy would repair or accept its beginning."""
-    observe_requests()
     observer = TaskObserver(TaskOptions())
     with dspy.context(**{OBSERVER_SETTING: observer}):
         texts = {name: without_thinking(text) for name, text in propose(candidate, records, names).items()}

@@ -49,10 +49,11 @@ from meshnode.integrations.dspy.recording import (
 )
 from meshnode.integrations.dspy.settings import read as read_settings
 from meshnode.integrations.dspy.structure import classes_of, held_models, named_predictors
-from meshnode.integrations.dspy_metering import why_unmetered
+from meshnode.integrations.dspy_patches import hooks, table
+from meshnode.integrations.dspy_patches.metering import why_unmetered
+from meshnode.integrations.dspy_patches.requests import OBSERVER_SETTING, redirected
+from meshnode.integrations.dspy_patches.upstream import is_mesh_model
 from meshnode.integrations.dspy_provider import PREFIX, SETTING, metering_node
-from meshnode.integrations.dspy_requests import OBSERVER_SETTING, redirected
-from meshnode.integrations.dspy_upstream import is_mesh_model
 from meshnode.optimization.reflective import INSTRUCTIONS_HERE, RECORDS_HERE, Messages
 from meshnode.programs.adapters import Predictor, is_worker_process
 from meshnode.programs.app import App
@@ -138,7 +139,7 @@ class ServedProgram:
 
     def budget_gaps(self) -> list[str]:
         """Return the models of this program that no budget can limit, each with the reason."""
-        if not internals.works(internals.METERING) or metering_node() is None:
+        if metering_node() is None:
             models = [lm for lm in self._known_models() if not is_mesh_model(lm) and isinstance(lm, dspy.LM)]
             return [f"{lm.model}: it cannot be metered in this process; use a mesh model" for lm in models]
         return [gap for lm in self._known_models() if (gap := why_unmetered(lm))]
@@ -146,9 +147,9 @@ class ServedProgram:
     @staticmethod
     def find_reflection_prompt() -> Messages | None:
         """Return the prompt of GEPA's default proposer, with placeholders. DSPy 3.4 has none of its own."""
-        if (kind := internals.built_in_proposer()) is object or not internals.works(internals.GEPA_PROMPT):
+        if (kind := internals.built_in_proposer()) is object or not hooks.works(table.GEPA_PROMPT):
             return None
-        [as_messages], proposer = internals.use(internals.GEPA_PROMPT), kind()
+        [as_messages], proposer = hooks.use(table.GEPA_PROMPT), kind()
         inputs = {"current_instruction": INSTRUCTIONS_HERE, "examples_with_feedback": RECORDS_HERE}
         return list(as_messages(proposer.adapter.format(proposer.propose.signature, [], inputs)))
 

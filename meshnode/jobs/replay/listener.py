@@ -35,6 +35,7 @@ from meshnode.jobs.replay.uploads import Uploads
 from meshnode.jobs.replay.vendor_routes import JobVariables, Route, VendorRoutes
 from meshnode.jobs.startup._meshnode_apis import is_upload_path, recognize
 from meshnode.jobs.startup._meshnode_redirect import (
+    BYPASS_QUESTION,
     CHECK_HEADER,
     GATEWAY_VARIABLE,
     MAX_UPLOAD_VARIABLE,
@@ -135,8 +136,13 @@ class _JobApp(ModelGateway):
             if question.startswith(SIZE_QUESTION.encode()):
                 await writer.send_json(200, encode({"value": await checks.first_size(*_size_in(question))}))
                 return
-            check = {b"own": checks.is_own, b"vacant": is_vacant}.get(question)
-            holds = await (checks.may_send(target.url, target.model) if check is None else check(target.url))
+            kind, _, problem = question.decode(errors="replace").partition(" ")
+            if kind == BYPASS_QUESTION:
+                holds = not await checks.refuse(problem)
+            elif check := {"own": checks.is_own, "vacant": is_vacant}.get(kind):
+                holds = await check(target.url)
+            else:
+                holds = await checks.may_send(target.url, target.model)
             await writer.send_json(200 if holds else 403, b"{}")
             return
         if self._proxy and urlsplit(target.client.proxy or "").netloc.endswith(f"127.0.0.1:{self._proxy.port}"):

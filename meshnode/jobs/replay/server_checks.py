@@ -54,7 +54,7 @@ class ServerChecks:
         self.has_own_server = False
         self.first_size: JobSizes = lambda *_: asyncio.sleep(0)  # set by `SharedAttempt`
         self._gateway = gateway
-        self._refuse = refuse
+        self.refuse = refuse
         self._bases: set[tuple[str, str]] = set()
         configured = (server.base for one in models.own.values() for server in one.settings.servers())
         given = variables.provider_variables if variables.shell is None else variables.shell.variables
@@ -88,7 +88,7 @@ class ServerChecks:
         )
         if not is_model_server or await self.is_own(url):
             return True
-        return not await self._refuse(
+        return not await self.refuse(
             f"a budget applies but the cost of POST {host}{path} is unknown, so it was not sent; "
             f"to allow it outside the budget, start it again with --reuse and --direct {host}{path}"
         )

@@ -19,7 +19,7 @@ import threading
 from collections.abc import Callable
 from typing import Any
 
-from _meshnode_hooks import wrap  # type: ignore[import-not-found] # top-level in a job
+from _meshnode_hooks import patch_dspy, wrap  # type: ignore[import-not-found] # top-level in a job
 
 HEADER = "x-meshnode-caller"
 
@@ -121,5 +121,4 @@ def install() -> None:
     """Track callers."""
     wrap("concurrent.futures.thread", "ThreadPoolExecutor.submit", _submit)
     wrap("asyncio.base_events", "BaseEventLoop.create_task", _create_task)
-    wrap("dspy.clients.cache", "Cache.get", _cache_get)
-    wrap("dspy.clients.cache", "Cache.put", _cache_put)
+    patch_dspy("JOB_CACHE")

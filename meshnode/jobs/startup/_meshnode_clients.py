@@ -14,13 +14,14 @@ from functools import partial
 from typing import Any
 from urllib.parse import unquote, urlsplit
 
-from _meshnode_hooks import warn, wrap  # type: ignore[import-not-found] # top-level in a job
+from _meshnode_hooks import patch_dspy, warn, wrap  # type: ignore[import-not-found] # top-level in a job
 from _meshnode_redirect import (  # type: ignore[import-not-found] # top-level in a job
     ECONOMY_VARIABLE,
     GATEWAY,
     STATELESS_HEADER,
     UNREACHABLE_HEADER,
     is_candidate,
+    may_bypass,
     redirect,
 )
 
@@ -366,6 +367,12 @@ def _dspy(send: Callable[..., Any], transport: Any, request: Any) -> Any:
     return send(transport, request)
 
 
+def _refuse_or_warn(problem: str) -> None:
+    if not may_bypass(problem):
+        raise ImportError(problem)
+    warn(problem)
+
+
 def _dspy_parallel(execute: Callable[..., Any], executor: Any, *args: Any, **kwargs: Any) -> Any:
     """Keep DSPy from running an example again, and paying twice, because its request is queued at a flex tier."""
     if getattr(executor, "timeout", 0) > 0:
@@ -395,9 +402,8 @@ def install() -> None:
     wrap("http.client", "HTTPConnection.send", _send)
     wrap("http.client", "HTTPConnection.getresponse", _getresponse)
     wrap("urllib.request", "AbstractHTTPHandler.do_open", _urllib)
-    wrap("dspy._vendor.lm15.transports._sync", "StdlibTransport.stream", _dspy)
-    wrap("dspy._vendor.lm15.transports._async", "StdlibAsyncTransport.stream", _dspy)
+    patch_dspy("JOB_REQUESTS", _refuse_or_warn)
     if os.environ.get(ECONOMY_VARIABLE):
-        wrap("dspy.utils.parallelizer", "ParallelExecutor.execute", _dspy_parallel)
+        patch_dspy("JOB_ECONOMY")
     for name in ("grpc", "grpc.aio"):
         wrap(name, "secure_channel", _grpc)

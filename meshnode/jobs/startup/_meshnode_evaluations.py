@@ -78,7 +78,7 @@ def _prompts(modules: Iterable[tuple[str, Any]]) -> set[object]:
 
 def _is_optimizing() -> bool:
     """Whether this thread or the main one is in an optimizer, which may discard the program that it evaluates."""
-    base = getattr(sys.modules.get("dspy.teleprompt.teleprompt"), "Teleprompter", ())
+    base = getattr(sys.modules.get("dspy.teleprompt"), "Teleprompter", ())
     for frame in (sys._getframe(), sys._current_frames().get(threading.main_thread().ident or 0)):
         for one, _ in traceback.walk_stack(frame) if frame else ():
             if str(one.f_globals.get("__name__")).startswith(("dspy.teleprompt.", "gepa.")):
@@ -113,23 +113,15 @@ def install(module: Any) -> None:
     """Report this process's evaluations to its job. module: the one that defines `Evaluate`."""
     with suppress(AttributeError, TypeError):
         _observer.attach(module.Evaluate)
-    with suppress(AttributeError, KeyError):
-        _report_optimizers(sys.modules["dspy.primitives.base_module"].BaseModule)
 
 
-def _report_optimizers(base: Any) -> None:
+def _deepcopy(original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
     """Report when an optimizer copies a program. Some never call `Evaluate`, which would leave a baseline last."""
-    original = base.deepcopy
-
-    @functools.wraps(original)
-    def deepcopy(*args: Any, **kwargs: Any) -> Any:
-        with suppress(Exception):
-            if _is_optimizing():
-                _observer.note_optimized(None)
-                _append_to_file(OPTIMIZING + b"\n")
-        return original(*args, **kwargs)
-
-    base.deepcopy = deepcopy
+    with suppress(Exception):
+        if _is_optimizing():
+            _observer.note_optimized(None)
+            _append_to_file(OPTIMIZING + b"\n")
+    return original(*args, **kwargs)
 
 
 def observe_optimizers(module: Any) -> None:

@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import functools
 import importlib.util
+import os
 import sys
 from collections.abc import Callable
 from typing import Any
+
+_DSPY_TABLE = os.path.join(os.path.dirname(__file__), "..", "..", "integrations", "dspy_patches", "table.py")
 
 
 class _Finder:
@@ -86,3 +89,29 @@ def wrap(module_name: str, path: str, wrapper: Callable[..., Any]) -> None:
         setattr(owner, name, wrapped)
 
     when_imported(module_name, patch)
+
+
+def patch_dspy(feature_name: str, report: Callable[[str], None] = warn) -> None:
+    """Install a feature of `dspy_patches.table` when DSPy is imported. report: gets the message of a missing hook."""
+
+    def patch(dspy: Any) -> None:
+        if not hasattr(dspy, "LM"):  # an unrelated module of the same name
+            return
+        feature = getattr(_dspy_table(), feature_name)
+        for hook in feature.hooks:
+            if hook.patch and hook.locate() is not None:
+                module_name, wrapper_name = hook.patch.split(":")
+                wrapper = getattr(importlib.import_module(module_name), wrapper_name)
+                wrap(hook.module, hook.target.partition(":")[2], wrapper)
+        if problem := feature.find_problem():
+            report(problem)
+
+    when_imported("dspy", patch)
+
+
+@functools.lru_cache(None)
+def _dspy_table() -> Any:
+    spec: Any = importlib.util.spec_from_file_location("_meshnode_dspy_table", _DSPY_TABLE)
+    table = importlib.util.module_from_spec(spec)
+    spec.loader.exec_module(table)
+    return table

@@ -36,6 +36,7 @@ ROUTE = "to"
 TARGET_HEADER = "x-meshnode-target"
 CHECK_HEADER = "x-meshnode-check"  # "own", "vacant" or "send": a question about the target, answered by 200 or 403
 SIZE_QUESTION = "size"  # a further one, which is followed by a key and a value; see `first_size`
+BYPASS_QUESTION = "bypass"  # another, which is followed by a message; see `may_bypass`
 RUN_HEADER = "x-meshnode-run"
 TIMEOUT_HEADER = "x-meshnode-timeout"  # the seconds after which the client gives up
 STATELESS_HEADER = "x-meshnode-stateless"  # no later request will continue this response by its id
@@ -159,6 +160,11 @@ def _check_unknown_post(url: str, body: bytes) -> None:
 def _check(question: str, url: str, model: str = "", _known_servers: int = 0) -> bool:
     """Ask the gateway about a URL; see `server_checks`."""
     return _ask(question, url, model)[9:12] == b"200"
+
+
+def may_bypass(problem: str) -> bool:
+    """Return whether a client may run without its hook. Under a budget, the gateway stops the job with `problem`."""
+    return _check(f"{BYPASS_QUESTION} {problem}", "http://localhost/")
 
 
 def first_size(key: bytes, value: Any) -> Any:

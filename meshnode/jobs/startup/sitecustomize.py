@@ -35,6 +35,7 @@ if __name__ == "sitecustomize":
         importlib.import_module("_meshnode_hooks").when_imported(
             "dspy.evaluate.evaluate", lambda module: importlib.import_module("_meshnode_evaluations").install(module)
         )
+        importlib.import_module("_meshnode_hooks").patch_dspy("JOB_SCORES")
         for _name in ("dspy.teleprompt", "meshnode.integrations.dspy.teleprompters"):
             importlib.import_module("_meshnode_hooks").when_imported(
                 _name, lambda module: importlib.import_module("_meshnode_evaluations").observe_optimizers(module)

@@ -4,7 +4,11 @@ import gc
 import sys
 from types import ModuleType
 
-from meshnode.integrations.dspy_hooks import wrap
+from meshnode.integrations.dspy_patches import hooks, table
+
+
+def plus_one(original):
+    return original() + 1
 
 
 def test_a_function_is_wrapped_while_modules_are_added(monkeypatch):
@@ -18,9 +22,10 @@ def test_a_function_is_wrapped_while_modules_are_added(monkeypatch):
 
     with monkeypatch.context() as patch:
         patch.setattr(sys, "modules", modules)
+        patch.setattr(hooks, "installed", [])
         gc.callbacks.append(import_one)
         try:
-            wrap(module.__name__, "execute", lambda original: original() + 1)
+            hooks.install(table.Feature("adding", table.Hook("dspy.made_up:execute", f"{__name__}:plus_one")))
         finally:
             gc.callbacks.remove(import_one)
-    assert module.execute() == 2
+        assert module.execute() == 2

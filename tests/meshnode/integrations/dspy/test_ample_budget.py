@@ -9,7 +9,7 @@ import dspy
 import pytest
 
 from consensus.machines.ledger import NANO
-from meshnode.integrations import dspy_metering, dspy_provider
+from meshnode.integrations import dspy_provider
 from meshnode.models.request_types import Origin
 from tests.meshnode.integrations.dspy.test_same_charge import meter_on
 from tests.meshnode.models.limits.test_ample_budget import LONGEST, set_budget, vendor  # noqa: F401
@@ -22,7 +22,6 @@ pytestmark = [pytest.mark.xdist_group("dspy"), pytest.mark.filterwarnings("ignor
 
 @pytest.fixture
 async def node(monkeypatch):
-    dspy_metering.install()
     async with mesh({}) as (one,):
         meter_on(one, monkeypatch)
         monkeypatch.setattr(dspy_provider, "current_origin", lambda: Origin(run="r", program="p"))

@@ -1,4 +1,4 @@
-"""If DSPy renames private APIs, programs still run and affected features report it."""
+"""If DSPy renames private APIs, programs still run."""
 
 from __future__ import annotations
 
@@ -12,29 +12,27 @@ from pathlib import Path
 import pytest
 
 import meshnode
-from meshnode.errors import Missing
-from meshnode.integrations.dspy.internals import FEATURES, SHARED_CACHE, Feature, use
 
-# Runs in a subprocess, because it deletes DSPy's private names and reimports meshnode.
+# Runs in a subprocess, because it deletes DSPy's private names.
 NEXT_RELEASE = """
 import importlib, json, sys
 import dspy
 from dspy.utils import DummyLM
-from meshnode.integrations.dspy import internals
+from meshnode.integrations.dspy_patches import table
+
+FEATURES = table.SHARED_CACHE, table.USAGE, table.BOOTSTRAP
 
 dspy.Predict("question -> answer")(question="?", lm=DummyLM([{"answer": "DSPy is loaded whole"}]))
-for name in {name for feature in internals.FEATURES for name in feature.names}:
+for name in {hook.target for feature in FEATURES for hook in feature.hooks}:
     module, _, path = name.partition(":")
     *owners, last = path.split(".")
     owner = importlib.import_module(module)
     for part in owners:
         owner = getattr(owner, part)
     delattr(owner, last)
-for name in [name for name in sys.modules if name.startswith("meshnode.integrations.dspy")]:
-    del sys.modules[name]
 
 import meshnode
-from meshnode.integrations.dspy import adapt, internals
+from meshnode.integrations.dspy import adapt
 
 app = meshnode.App()
 app.lm(lambda: DummyLM([{"answer": "it runs"}] * 2))
@@ -42,13 +40,7 @@ program = adapt(dspy.Predict("question -> answer"), app)
 call = {"args": [], "kwargs": {"question": "?"}, "lm": None, "adapter": None, "async": False}
 settings = {"max_trace_size": 9, "disable_history": False, "max_errors": 1, "num_threads": 1}
 [reply] = program({"mesh.dspy.call": {**call, "settings": settings}}).values()
-said = {}
-for feature in internals.FEATURES:
-    try:
-        internals.use(feature)
-    except internals.Missing as error:
-        said[feature.what] = str(error)
-print(json.dumps({"plain": program({"question": "?"}), "error": reply["error"], "said": said}))
+print(json.dumps({"plain": program({"question": "?"}), "error": reply["error"]}))
 """
 
 
@@ -59,16 +51,6 @@ def test_programs_run_without_private_dspy_apis() -> None:
     report = json.loads(run.stdout.splitlines()[-1])
     assert report["plain"] == {"answer": "it runs"}
     assert report["error"] is None
-    assert report["said"].keys() == {feature.what for feature in FEATURES}
-
-
-def test_missing_name_is_reported_with_both_versions() -> None:
-    gone = Feature("what nobody has", ("dspy:Predict.gone",))
-    with pytest.raises(
-        Missing, match=r"^what nobody has needs dspy\.Predict\.gone, which DSPy 3\S+ lacks; meshnode \d"
-    ):
-        use(gone)
-    assert len(use(SHARED_CACHE)) == len(SHARED_CACHE.names)
 
 
 PUBLIC = {"dspy", "dspy.utils", "dspy.clients", "dspy.evaluate", "dspy.teleprompt"}

@@ -12,7 +12,7 @@ import pytest
 
 import meshnode
 from meshnode.core.config.models import ModelSettings
-from meshnode.integrations.dspy_upstream import plain_name
+from meshnode.integrations.dspy_patches.upstream import plain_name
 from meshnode.models.routing.upstream_identity import upstream_of
 from tests.meshnode.integrations.dspy.vendor import Vendor
 

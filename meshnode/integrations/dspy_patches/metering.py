@@ -8,7 +8,6 @@ the hook only prices it, for a usage tracker that keeps costs. Either way it use
 from __future__ import annotations
 
 import asyncio
-import functools
 import logging
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
@@ -23,9 +22,9 @@ import msgspec
 from channels.text import readable
 from meshnode.core.config.models import ModelSettings
 from meshnode.errors import BudgetUsedUp, InvalidInput, MeshError
-from meshnode.integrations import dspy_provider, dspy_wire
-from meshnode.integrations.dspy_hooks import EXECUTION, wrap
-from meshnode.integrations.dspy_upstream import is_mesh_model, key_of
+from meshnode.integrations import dspy_provider
+from meshnode.integrations.dspy_patches import hooks, table, wire
+from meshnode.integrations.dspy_patches.upstream import has_worker_key, is_mesh_model, key_of
 from meshnode.models.blocking_api import wait_for
 from meshnode.models.gateway_address import job_hook
 from meshnode.models.limits.price_list import find_listed
@@ -43,16 +42,7 @@ _MESH_KEY = "sk-mesh-"
 _is_lowered = ContextVar("has a lowered output limit", default=False)
 
 
-@functools.cache
-def install() -> None:
-    """Install the wrappers, once."""
-    wrap(EXECUTION, "_attempt", _attempt)
-    wrap(EXECUTION, "_aattempt", _aattempt)
-    dspy_wire.install()
-    logging.getLogger("dspy.clients.lm").addFilter(_is_not_about_lowered_limit)
-
-
-def _is_not_about_lowered_limit(record: logging.LogRecord) -> bool:
+def is_not_about_lowered_limit(record: logging.LogRecord) -> bool:
     """Drop DSPy's warning of a truncated response that will be discarded."""
     return not (_is_lowered.get() and record.funcName == "_result")
 
@@ -79,6 +69,42 @@ def server_of(lm: Any) -> str | None:
     return f"{parts.scheme}://{parts.netloc.rpartition('@')[2]}{parts.path}"
 
 
+def refuse_unmetered(lm: Any) -> None:
+    """Raise if a budget applies to a call that a missing hook hides from it. Only the node knows all budgets."""
+    if (check := _budget_check(lm)) is not None and check[0].may_block():
+        node, request = check
+        with _awaited(node, lm, node.submit(_admit_and_release(node, request))) as checked:
+            wait_for(checked)
+
+
+async def arefuse_unmetered(lm: Any) -> None:
+    """Like `refuse_unmetered`, for an asynchronous call."""
+    if (check := _budget_check(lm)) is not None:
+        node, request = check
+        with _awaited(node, lm, node.submit(_admit_and_release(node, request))) as checked:
+            await asyncio.wrap_future(checked)
+
+
+def _budget_check(lm: Any) -> tuple[NodeServices, DirectRequest] | None:
+    """Return the node to ask, and an empty request that any budget refuses; None if no hook is missing for a model."""
+    problem = hooks.problem_of(table.METERING)
+    if job_hook() is not None:  # its gateway learns of an inner run's budget through both
+        problem = problem or hooks.problem_of(table.JOB_REQUESTS)
+    if has_worker_key(lm):  # only its stand-in tells the gateway who pays
+        problem = hooks.problem_of(table.MESH_MODELS)
+    elif problem and _is_exempt(lm):
+        return None
+    if not problem or (node := dspy_provider.metering_node()) is None:
+        return None
+    call = Call(str(lm.model), "chat", b"{}", origin=dspy_provider.current_origin())
+    return node, DirectRequest(call, server_of(lm), why_unmetered=problem)
+
+
+async def _admit_and_release(node: NodeServices, request: DirectRequest) -> Admission | None:
+    admission = await node.admit(request)
+    return await admission.settle(Settlement())
+
+
 def _attempt(original: Callable[..., Any], lm: Any, call: Any, engine: Any, *args: Any) -> None:
     if (node := _metering_node(lm)) is None or not node.may_block():
         with _as_inner_run(), _tracked(lm, args[-1]):
@@ -89,7 +115,7 @@ def _attempt(original: Callable[..., Any], lm: Any, call: Any, engine: Any, *arg
     while admission is not None:
         send = _Send(node, lm, admission, *args[-2:])
         with send.watched():
-            original(lm, *dspy_wire.lowered(admission.output_limit, call, engine, *args))
+            original(lm, *wire.lowered(admission.output_limit, call, engine, *args))
         with send.concluded() as settled:
             send.next = wait_for(settled)
         admission = send.next
@@ -105,7 +131,7 @@ async def _aattempt(original: Callable[..., Any], lm: Any, call: Any, engine: An
     while admission is not None:
         send = _Send(node, lm, admission, *args[-2:])
         with send.watched():
-            await original(lm, *dspy_wire.lowered(admission.output_limit, call, engine, *args))
+            await original(lm, *wire.lowered(admission.output_limit, call, engine, *args))
         with send.concluded() as settled:
             send.next = await asyncio.shield(asyncio.wrap_future(settled))
         admission = send.next
@@ -121,14 +147,11 @@ def _tracked(lm: Any, results: list[Any]) -> AbstractContextManager[None]:
 def _metering_node(lm: Any) -> NodeServices | None:
     """Return the node that meters this model's request, or None if the gateway does or nobody should."""
     node = dspy_provider.metering_node()
-    is_exempt = (
-        node is None
-        or job_hook() is not None
-        or is_mesh_model(lm)
-        or isinstance(lm, dspy.utils.DummyLM)
-        or has_mesh_key(lm)
-    )
-    return None if is_exempt else node
+    return None if node is None or job_hook() is not None or _is_exempt(lm) else node
+
+
+def _is_exempt(lm: Any) -> bool:
+    return is_mesh_model(lm) or isinstance(lm, dspy.utils.DummyLM) or has_mesh_key(lm)
 
 
 @contextmanager
@@ -146,8 +169,8 @@ def _as_inner_run() -> Iterator[None]:
 
 
 def _request_admission(node: NodeServices, lm: Any, call: Any, *args: Any) -> Future[Admission | None]:
-    described = Call(str(lm.model), *dspy_wire.request_of(call, *args), origin=dspy_provider.current_origin())
-    return node.submit(node.admit(DirectRequest(described, server_of(lm), dspy_wire.may_lower(lm, call, *args))))
+    described = Call(str(lm.model), *wire.request_of(call, *args), origin=dspy_provider.current_origin())
+    return node.submit(node.admit(DirectRequest(described, server_of(lm), wire.may_lower(lm, call, *args))))
 
 
 @contextmanager
@@ -224,7 +247,7 @@ class _Attempt:
         self._lm = lm
         self._results = results
         self._earlier = len(results)
-        self._bodies = dspy_wire.Bodies()
+        self._bodies = wire.Bodies()
         self.usage: Usage | None = None
 
     @contextmanager
@@ -232,20 +255,20 @@ class _Attempt:
         """Find the usage of the block's request. reports_cost: give its cost to the usage tracker."""
         bodies, error = self._bodies, None
         try:
-            with dspy_wire.capturing(bodies):
+            with wire.capturing(bodies):
                 yield
         except BaseException as raised:
             error = raised
             raise
         finally:
-            self.usage = self._usage_of(list(dspy_wire.usages_in(bodies)), error)
+            self.usage = self._usage_of(list(wire.usages_in(bodies)), error)
             if reports_cost:
                 self._report_cost()
 
     def settlement(self, error: BaseException | None) -> Settlement:
         """Return the usage with the reason why the request ended."""
         if self.usage is not None:
-            return Settlement(self.usage, "at limit" if dspy_wire.ends_at_limit(self._bodies) else "")
+            return Settlement(self.usage, "at limit" if wire.ends_at_limit(self._bodies) else "")
         status = getattr(error, "status", None) or getattr(error, "status_code", None)
         message = readable(str(getattr(error, "message", error))[:MAX_ERROR_CHARS])
         body = msgspec.json.encode({"error": {"message": message}})

@@ -15,7 +15,6 @@ import dspy
 import msgspec
 
 from meshnode.core.decode_errors import UNDECODABLE
-from meshnode.integrations.dspy_hooks import wrap_method
 from meshnode.models.limits.cut_responses import states_limit
 from meshnode.models.limits.request_profile import profile_of
 from meshnode.models.request_types import Call, Form, Usage
@@ -23,20 +22,9 @@ from meshnode.models.responses.other_formats import payloads_of, usage_of
 from meshnode.models.responses.status import embedded_error, stream_status
 from meshnode.models.responses.token_usage import usage_in
 
-_TRANSPORT = "dspy._vendor.lm15.transports._types"
-
 #: The body chunks of successful HTTP responses, by the client library's response object.
 Bodies = dict[Any, list[bytes]]
 _bodies: ContextVar[Bodies | None] = ContextVar("dspy response bodies", default=None)
-
-
-def install() -> None:
-    """Wrap the body readers of DSPy's and LiteLLM's HTTP clients. They are unaffected outside `capturing`."""
-    wrap_method(_TRANSPORT, "TransportResponse", "__iter__", _read)
-    wrap_method(_TRANSPORT, "AsyncTransportResponse", "__aiter__", _aread)
-    for module in ("httpx", "httpx2"):
-        wrap_method(module, "Response", "iter_bytes", _read)
-        wrap_method(module, "Response", "aiter_bytes", _aread)
 
 
 def request_of(call: Any, engine: Any, *args: Any) -> tuple[Form, bytes]:

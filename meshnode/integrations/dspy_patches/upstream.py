@@ -19,7 +19,6 @@ import dspy
 
 from meshnode.core.config.vendors import base_variables_of
 from meshnode.integrations import dspy_provider
-from meshnode.integrations.dspy_hooks import EXECUTION, wrap, wrap_class_method
 from meshnode.integrations.dspy_provider import PREFIX
 from meshnode.models.gateway_address import BASE_VARIABLE, KEY_VARIABLE
 from meshnode.models.routing.upstream_identity import Upstream
@@ -31,23 +30,9 @@ _KEY_VARIABLES = {"openai": "OPENAI_API_KEY", "anthropic": "ANTHROPIC_API_KEY"}
 _OPENAI_MODEL = re.compile(r"(ft:)?(gpt-(?!oss)|chatgpt-|o\d|codex-)")
 
 
-@functools.cache
-def install() -> None:
-    """Install the wrappers, once."""
-    wrap("dspy.clients.capabilities", "_capabilities", _capabilities)
-    wrap("dspy.clients.capabilities", "tool_result_media", _as_stand_in)
-    wrap("dspy.clients.requests", "build_request", _build_request)
-    for module, kind in (("reasoning", "Reasoning"), ("citation", "Citations")):  # in DSPy 3.4, they read the name
-        wrap_class_method(f"dspy.adapters.types.{module}", kind, "adapt_to_native_lm_feature", _with_stand_ins)
-    wrap(EXECUTION, "prepare", _prepare)
-    wrap(EXECUTION, "execute", _execute)
-    wrap(EXECUTION, "aexecute", _execute)
-    wrap(EXECUTION, "_engine", _engine)
-
-
 def is_mesh_model(lm: Any) -> bool:
     """Return whether a model is a mesh model or its stand-in."""
-    return str(lm.model).startswith(PREFIX) or _MESH_NAME in vars(lm) or _has_worker_key(lm)
+    return str(lm.model).startswith(PREFIX) or _MESH_NAME in vars(lm) or has_worker_key(lm)
 
 
 def plain_name(upstream: Upstream, model_type: str) -> str | None:
@@ -88,7 +73,8 @@ def key_of(lm: Any) -> str:
     return str(lm.kwargs.get("api_key") or os.environ.get(variable, ""))
 
 
-def _has_worker_key(lm: Any) -> bool:
+def has_worker_key(lm: Any) -> bool:
+    """Return whether an ordinary model calls the gateway with this worker's key."""
     key = os.environ.get(KEY_VARIABLE)
     return (
         bool(key) and is_worker_process() and isinstance(getattr(lm, "_engine_spec", None), str) and key_of(lm) == key
@@ -97,7 +83,7 @@ def _has_worker_key(lm: Any) -> bool:
 
 def _stand_in(lm: Any) -> Any:
     """Return the model that DSPy should plan and send with: a stand-in, or else the model itself."""
-    if _has_worker_key(lm):  # it calls the gateway through the vendor's variables, and only lacks its attribution
+    if has_worker_key(lm):  # it calls the gateway through the vendor's variables, and only lacks its attribution
         made = copy.copy(lm)
         made.kwargs = {**lm.kwargs, "api_key": _key_source(os.environ[BASE_VARIABLE], "")}
         setattr(made, _MESH_NAME, lm.model)
@@ -168,7 +154,7 @@ def _with_identity(call: Any, lm: Any) -> Any:
     key = functools.partial(type(call).key, call)
     if str(lm.model).startswith(PREFIX):
         base, name = dspy_provider.base_of(lm), lm.model.removeprefix(PREFIX)
-    elif _has_worker_key(lm):
+    elif has_worker_key(lm):
         base, name = os.environ[BASE_VARIABLE], lm.model.partition("/")[2]
     else:
         if is_worker_process():  # elsewhere the cache is the user's own, and keeps its keys

@@ -7,39 +7,20 @@ linked media for the vendors that take no links.
 
 from __future__ import annotations
 
-import functools
-import os
-import sys
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from meshnode.core.import_hooks import when_imported
 from meshnode.errors import InvalidInput
+from meshnode.integrations.dspy_patches import hooks, table
 
-_MARKERS = "dspy.adapters.types.base_type"
-_DOWNLOADS = "litellm.litellm_core_utils.prompt_templates.image_handling"
-_DOWNLOAD_LIMIT = "MAX_IMAGE_URL_DOWNLOAD_SIZE_MB"  # LiteLLM's setting; 0 allows no download
+_DOWNLOAD_LIMIT_MB = 0  # allows no download
 
 _own_paths: set[str] = set()  # those that the `format` method of a `dspy.Type` has named
 
 
-@functools.cache
-def guard_files() -> None:
-    """Refuse the paths in prompts that no code of this process has put there."""
-    when_imported(_MARKERS, _wrap_markers)
-
-
-def guard_downloads() -> None:
-    """Turn off LiteLLM's downloads, unless the node's environment sets their limit."""
-    if _DOWNLOAD_LIMIT not in os.environ:
-        when_imported(_DOWNLOADS, lambda: setattr(sys.modules[_DOWNLOADS], _DOWNLOAD_LIMIT, 0))
-
-
-def _wrap_markers() -> None:
-    module: Any = sys.modules[_MARKERS]
-    if hasattr(module, "part_from_dict"):  # the parts of DSPy 3.4 have no paths
-        module.part_to_dict = functools.partial(_written, module.part_to_dict)
-        module.part_from_dict = functools.partial(_parsed, module.part_from_dict)
+def _without_downloads(original: Callable[..., Any], /, *args: Any, **options: Any) -> Any:
+    hooks.require(table.DOWNLOAD_GUARD)
+    return original(*args, **options)
 
 
 def _written(original: Callable[[Any], Any], part: Any) -> Any:
@@ -49,6 +30,7 @@ def _written(original: Callable[[Any], Any], part: Any) -> Any:
 
 
 def _parsed(original: Callable[[Any], Any], fields: Any) -> Any:
+    """Refuse the paths that no code of this process has put into a prompt."""
     if not _own_paths.issuperset(_paths_in(fields)):
         raise InvalidInput("a value refers to a file, which a node never reads; give its content as a data URL")
     return original(fields)

@@ -1,7 +1,8 @@
 """Applies an evaluation's options to DSPy's model requests, and records them.
 
 A program can get its model from `@app.lm`, a predictor, `dspy.configure` or `dspy.context`, and callbacks cannot change
-a request. So this wraps `dspy.BaseLM.__call__` and `acall`. Outside an evaluation the wrappers do nothing.
+a request. So this wraps `dspy.BaseLM.__call__` and `acall`. Since those are public, their wrappers also check the other
+hooks before anything is sent.
 """
 
 from __future__ import annotations
@@ -14,9 +15,10 @@ from typing import Any
 
 import dspy
 
-from meshnode.integrations.dspy_hooks import EXECUTION, wrap
+from meshnode.integrations.dspy_patches import hooks, table
+from meshnode.integrations.dspy_patches.metering import arefuse_unmetered, is_not_about_lowered_limit, refuse_unmetered
+from meshnode.integrations.dspy_patches.upstream import is_request, readdressed
 from meshnode.integrations.dspy_provider import PREFIX
-from meshnode.integrations.dspy_upstream import is_request, readdressed
 from meshnode.programs.tasks.observation import SAMPLING, TaskObserver, current_observer
 
 #: The DSPy setting that takes the observer to DSPy's threads. The "_" prefix keeps it local.
@@ -31,30 +33,40 @@ def observer_here() -> TaskObserver | None:
     return found
 
 
-@functools.cache
-def observe_requests() -> None:
-    """Install the wrappers, once. Importing an older DSPy must not fail."""
-    if not hasattr(getattr(dspy, "BaseLM", None), "acall"):
-        return
-    call, acall = dspy.BaseLM.__call__, dspy.BaseLM.acall
+def _call(original: Callable[..., Any], lm: Any, /, *args: Any, **options: Any) -> Any:
+    _check_hooks()
+    if (observer := observer_here()) is not None:
+        lm, args, options = _prepare(observer, lm, args, options)
+    refuse_unmetered(lm)
+    response = original(lm, *args, **options)
+    return response if observer is None else _record(observer, lm, response)
 
-    @functools.wraps(call)
-    def observed_call(self: Any, *args: Any, **options: Any) -> Any:
-        if (observer := observer_here()) is None:
-            return call(self, *args, **options)
-        lm, args, options = _prepare(observer, self, args, options)
-        return _record(observer, lm, call(lm, *args, **options))
 
-    @functools.wraps(acall)
-    async def observed_acall(self: Any, *args: Any, **options: Any) -> Any:
-        if (observer := observer_here()) is None:
-            return await acall(self, *args, **options)
-        lm, args, options = _prepare(observer, self, args, options)
-        return _record(observer, lm, await acall(lm, *args, **options))
+async def _acall(original: Callable[..., Any], lm: Any, /, *args: Any, **options: Any) -> Any:
+    _check_hooks()
+    if (observer := observer_here()) is not None:
+        lm, args, options = _prepare(observer, lm, args, options)
+    await arefuse_unmetered(lm)
+    response = await original(lm, *args, **options)
+    return response if observer is None else _record(observer, lm, response)
 
-    dspy.BaseLM.__call__, dspy.BaseLM.acall = observed_call, observed_acall
-    logging.getLogger("dspy.clients.lm").addFilter(_note_truncation)
-    wrap(EXECUTION, "_cached", _note_cache_hit)
+
+def _check_hooks() -> None:
+    """Report the installed features that are disabled. No import reveals a module that has been renamed."""
+    for feature in hooks.installed:
+        if feature is table.FILE_GUARD:
+            hooks.require(feature)
+        elif feature is not table.DOWNLOAD_GUARD:  # it checks itself, because LiteLLM takes seconds to import
+            hooks.works(feature)
+
+
+def _through_shared_cache(original: Callable[..., Any], lm: Any, call: Any, *args: Any) -> Any:
+    """Join the shared cache at the first lookup, also in a program that is a plain function."""
+    if call.cache:
+        from meshnode.integrations.dspy.cache_setup import share_in_worker
+
+        share_in_worker()
+    return original(lm, call, *args)
 
 
 def _note_cache_hit(original: Callable[..., Any], *args: Any) -> Any:
@@ -103,6 +115,10 @@ def _note_truncation(record: logging.LogRecord) -> bool:
     if "truncated" in str(record.msg):
         _was_truncated.set(True)
     return True
+
+
+logging.getLogger("dspy.clients.lm").addFilter(_note_truncation)
+logging.getLogger("dspy.clients.lm").addFilter(is_not_about_lowered_limit)
 
 
 @functools.lru_cache(maxsize=16)  # copies share its connection pool
