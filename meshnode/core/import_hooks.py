@@ -12,6 +12,10 @@ from collections.abc import Callable, Sequence
 from importlib.machinery import ModuleSpec
 from types import ModuleType
 
+# The packages for which a finder is delegating. It acts for all of their hooks: if each one delegated to the others,
+# the search for a missing package would take factorial time.
+_delegating: set[str] = set()
+
 
 def when_imported(package: str, then: Callable[[], None]) -> Callable[[], None]:
     """Call `then` after the package's first import, or now if it is imported. Returns a function that cancels this."""
@@ -27,7 +31,6 @@ class _PostImportFinder:
     def __init__(self, package: str, then: Callable[[], None]) -> None:
         self._package = package
         self._then = then
-        self._is_delegating = False  # guards against recursion while delegating
 
     def stop(self) -> None:
         """Remove the hook."""
@@ -42,23 +45,25 @@ class _PostImportFinder:
         The hook stays until the package loads, because the caller may only be checking that it is installed.
         """
         del path, target
-        if fullname != self._package or self._is_delegating:
+        if fullname != self._package or fullname in _delegating:
             return None
-        self._is_delegating = True
+        _delegating.add(fullname)
         try:
             spec = importlib.util.find_spec(fullname)
         finally:
-            self._is_delegating = False
+            _delegating.discard(fullname)
         if spec is None or spec.loader is None:
             return spec
         load = spec.loader.exec_module
 
         def load_and_notify(module: ModuleType) -> None:
-            is_awaited = self in sys.meta_path
-            self.stop()
+            finders = [one for one in sys.meta_path[::-1] if isinstance(one, _PostImportFinder)]  # the oldest first
+            waiting = [one for one in finders if one._package == fullname]
+            for finder in waiting:
+                finder.stop()
             load(module)
-            if is_awaited:
-                self._then()
+            for finder in waiting:
+                finder._then()
 
         spec.loader.exec_module = load_and_notify  # type: ignore[method-assign] # the loader is not shared
         return spec

@@ -1,9 +1,11 @@
-"""Wrapping DSPy's functions while other threads import modules."""
+"""How the patches of DSPy interact with imports."""
 
 import gc
 import sys
-from types import ModuleType
+from importlib.util import find_spec
+from types import ModuleType, SimpleNamespace
 
+from meshnode.core.import_hooks import when_imported
 from meshnode.integrations.dspy_patches import hooks, table
 
 
@@ -29,3 +31,13 @@ def test_a_function_is_wrapped_while_modules_are_added(monkeypatch):
         finally:
             gc.callbacks.remove(import_one)
         assert module.execute() == 2
+
+
+def test_a_missing_module_is_searched_once_for_each_of_its_hooks(monkeypatch):
+    searches = []
+    counter = SimpleNamespace(find_spec=lambda name, *_: searches.append(name))
+    monkeypatch.setattr(sys, "meta_path", [*sys.meta_path, counter])
+    for _ in range(5):
+        when_imported("renamed_module", lambda: None)
+    assert find_spec("renamed_module") is None
+    assert searches.count("renamed_module") <= 6
