@@ -34,9 +34,9 @@ def install(feature: Feature) -> None:
 
 def problem_of(feature: Feature) -> str:
     """Return why a feature is disabled, with DSPy's version and the remedy, or "" if it works."""
-    if feature not in _problems:
-        _problems.setdefault(feature, feature.find_problem())
-    return _problems[feature]
+    if feature not in _problems and (problem := feature.find_problem()):
+        return problem  # not remembered, because an import can also fail temporarily
+    return _problems.setdefault(feature, "")
 
 
 def require(feature: Feature) -> None:

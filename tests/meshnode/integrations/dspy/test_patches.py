@@ -208,6 +208,7 @@ app.metric("judge")(lambda example, prediction: bool(lm()("Right?")))
 
 
 @pytest.mark.slow
+@pytest.mark.real_workers
 def test_workers_refuse_a_budget_after_a_module_is_renamed(vendor, tmp_path):
     copy = shutil.copytree(Path(dspy.__file__).parent, tmp_path / "dspy")
     (copy / "clients/execution.py").rename(copy / "clients/running.py")
@@ -218,14 +219,15 @@ def test_workers_refuse_a_budget_after_a_module_is_renamed(vendor, tmp_path):
     rows = [{"question": "Why?", "answer": "yes"}]
     with contextlib.closing(Cluster(tmp_path)) as cluster:
         cluster.environment |= {"LM_BASE": vendor.base, "PYTHONPATH": str(tmp_path)}
-        cluster.launch("node", app="renamed_app:app", arguments=("--workers", "1"))
+        cluster.launch("node", app=f"{tmp_path}/renamed_app.py:app", arguments=("--workers", "1"))
         cluster.collect()
         with meshnode.connect(cluster.nodes[0].seed) as mesh:
             wait_until(lambda: any(one.slots for one in mesh.members()), "a worker")
             for program in ("module", "function", "free"):
                 vendor.take()
-                with pytest.raises(meshnode.MeshError, match=LACKS):
-                    mesh.evaluate(program, rows, metric="judge", budget_usd=1, max_errors=0)
+                refused = []
+                mesh.evaluate(program, rows, metric="judge", budget_usd=1, on_row=refused.append)
+                assert LACKS in str(refused[0].error)
                 assert not vendor.take()
                 result = mesh.evaluate(program, rows, metric="judge")
                 assert result.score == 100
