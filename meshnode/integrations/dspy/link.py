@@ -46,6 +46,7 @@ from meshnode.integrations.dspy.settings import describe as describe_settings
 from meshnode.integrations.dspy.structure import (
     classes_of,
     digest,
+    held_models,
     named_predictors,
     plain_attributes,
     submodules,
@@ -441,7 +442,8 @@ def wish_to_see_inside(module: Any) -> str | None:
 
     Those are the handlers of a callback set on a module or model, and those of embeddings and code interpreters.
     """
-    attached = [callback for part in (dspy.settings.lm, *submodules(module)) for callback in _callbacks_of(part)]
+    parts = (dspy.settings.lm, *held_models(module), *submodules(module))
+    attached = [callback for part in parts for callback in _callbacks_of(part)]
     found = list(callback_events.inner_handlers(attached).values())
     kinds = callback_events.inner_handlers(callback_events.global_callbacks())
     if "module" not in kinds:  # a tracer of everything should not keep every program local

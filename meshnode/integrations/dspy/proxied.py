@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import copy
 import itertools
+from collections.abc import Callable
 from typing import Any
 
 import dspy
@@ -18,12 +19,13 @@ import dspy
 import meshnode
 from meshnode.core.config.node import Config
 from meshnode.core.serialization import pack, unpack
-from meshnode.integrations.dspy import lm_serialization, state, worker
+from meshnode.integrations.dspy import internals, lm_serialization, recording, state, worker
 from meshnode.integrations.dspy.codec import NotSerializable
 from meshnode.integrations.dspy.link import Link, ProgramBaseline
 from meshnode.integrations.dspy.proxy import is_remote, local, proxied
 from meshnode.integrations.dspy.structure import digest, plain_attributes
 from meshnode.integrations.dspy.worker import CALL, ServedProgram
+from meshnode.integrations.dspy_patches import hooks, table
 from meshnode.programs.app import App
 from meshnode.programs.isolation.program_copies import Built
 
@@ -32,6 +34,8 @@ __all__: list[str] = []  # pytest finds the hooks by name
 ProgramMeta: Any = type(dspy.Module)
 PROGRAM = "proxied"
 BY_REFERENCE_PREFIX = "dspy-local-"  # name prefix of models passed by reference
+
+_open: list[Proxying] = []
 
 
 class Proxying:
@@ -55,10 +59,15 @@ class Proxying:
             _patched(state, "describe", self._describe(lm_serialization.describe)),
             _patched(worker, "make", self._make_model(lm_serialization.make)),
             _patched(state, "make", self._make_model(lm_serialization.make)),
+            # The node shares the test's global callbacks, which get the events when they are replayed.
+            _patched(recording, "_callbacks_with", lambda own: [own]),
         ]
+        hooks.install(table.PLUGIN_CALLBACKS)
+        _open.append(self)
 
     def close(self) -> None:
         """Undo the patches and stop the mesh."""
+        _open.remove(self)
         for undo in self._undo:
             undo()
         self._client.close()
@@ -67,8 +76,7 @@ class Proxying:
     def _make(self, make: Any) -> Any:
         def made(cls: type, *args: Any, **kwargs: Any) -> Any:
             module = make(cls, *args, **kwargs)
-            on_the_node = dspy.settings.get("mesh_recording") is not None
-            if on_the_node or not hasattr(cls, "forward") or is_remote(module) or "forward" in vars(module):
+            if _is_on_node() or not hasattr(cls, "forward") or is_remote(module) or "forward" in vars(module):
                 return module
             name = f"{cls.__name__}-{next(self._numbers)}"
             try:
@@ -122,6 +130,19 @@ class _LoopLink(Link):
         return sorted(self._warnings)
 
 
+def _is_on_node() -> bool:
+    return dspy.settings.get("mesh_recording") is not None
+
+
+def _without_registered(original: Callable[[Any], list[Any]], instance: Any) -> list[Any]:
+    """Hide the test's process-wide callbacks from the node."""
+    callbacks = original(instance)
+    if not (_open and _is_on_node()):
+        return callbacks
+    registered = {id(one) for one in internals.registered_callbacks()}
+    return [one for one in callbacks if id(one) not in registered]
+
+
 def _patched(owner: Any, name: str, value: Any) -> Any:
     before = getattr(owner, name)
     setattr(owner, name, value)
@@ -130,18 +151,16 @@ def _patched(owner: Any, name: str, value: Any) -> Any:
 
 # pytest's hooks.
 
-_open: list[Proxying] = []
-
 
 def pytest_configure() -> None:
     """Start before collection, because some test modules create programs on import."""
-    _open.append(Proxying())
+    Proxying()
 
 
 def pytest_unconfigure() -> None:
     """Stop proxying."""
     while _open:
-        _open.pop().close()
+        _open[-1].close()
 
 
 def pytest_terminal_summary(terminalreporter: Any) -> None:

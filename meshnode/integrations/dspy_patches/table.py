@@ -53,7 +53,7 @@ class Hook(NamedTuple):
         """Import the target, and return its owner and its attribute there, or None if it does not exist."""
         *path, name = self.target.partition(":")[2].split(".")
         try:
-            owner = importlib.import_module(self.module)
+            owner: Any = importlib.import_module(self.module)
             for part in path:
                 owner = getattr(owner, part)
             found = getattr(owner, name)
@@ -175,6 +175,13 @@ TOOL_TRACEBACKS = Feature(
         Hook(method, f"{_PROGRAMS}.recording:_callbacks_of_user", in_closure="_get_active_callbacks", before=(3, 5))
         for method in ("dspy:Tool.__call__", "dspy:Tool.acall")
     ),
+)
+
+# Installed by the pytest plugin.
+
+PLUGIN_CALLBACKS = Feature(
+    "delivering events once to a registered callback under pytest",
+    Hook(f"{_CALLBACK}:_get_active_callbacks", f"{_PROGRAMS}.proxied:_without_registered", since=(3, 5)),
 )
 
 # Installed by `jobs.startup`, in a job or under `exec`.

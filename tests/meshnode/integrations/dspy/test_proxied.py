@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+import sys
 from collections.abc import Iterator
 from typing import Any
 
@@ -13,6 +15,7 @@ from meshnode.integrations.dspy import is_remote
 from meshnode.integrations.dspy.proxied import Proxying
 from tests.meshnode.integrations.dspy.app import TwoSteps
 from tests.meshnode.integrations.dspy.conftest import THOUGHTS, exact
+from tests.meshnode.integrations.dspy.test_metering import ordinary, vendor  # noqa: F401
 
 pytestmark = [pytest.mark.xdist_group("dspy"), pytest.mark.filterwarnings("ignore::Warning")]
 
@@ -81,3 +84,57 @@ def test_errors_and_unserializable_values_behave_as_without_the_plugin(proxying:
         Raising()(value=1)
     with pytest.raises(Own):
         Raising()(value=Own)  # a class is not serializable
+
+
+class Events(dspy.utils.BaseCallback):
+    def __init__(self) -> None:
+        self.seen: list[str] = []
+
+    def on_module_end(self, call_id: str, outputs: Any, exception: Any = None) -> None:
+        self.seen.append("module")
+
+    def on_lm_end(self, call_id: str, outputs: Any, exception: Any = None) -> None:
+        self.seen.append("lm")
+
+
+@pytest.mark.parametrize("is_async", [False, True], ids=["sync", "async"])
+@pytest.mark.parametrize("way", ["configure", "context", "register", "module", "lm", "predictor's lm", "forward"])
+def test_a_callback_gets_each_event_once(proxying, vendor, monkeypatch, request, way, is_async) -> None:  # noqa: F811
+    events = Events()
+
+    def callbacks_if(wanted: str) -> dict[str, Any]:
+        return {"callbacks": [events]} if way == wanted else {}
+
+    class Program(dspy.Module):
+        def __init__(self) -> None:
+            super().__init__()
+            self.predict = dspy.Predict("question -> answer", **callbacks_if("module"))
+            if way == "predictor's lm":
+                self.predict.lm = ordinary(vendor, cache=False, callbacks=[events])
+
+        def forward(self, question: str) -> Any:
+            with dspy.context(**callbacks_if("forward")):
+                return self.predict(question=question)
+
+        async def aforward(self, question: str) -> Any:
+            with dspy.context(**callbacks_if("forward")):
+                return await self.predict.acall(question=question)
+
+    if way == "configure":  # only one thread may ever call `dspy.configure`
+        monkeypatch.setitem(sys.modules["dspy.dsp.utils.settings"].main_thread_config, "callbacks", [events])
+    if way == "register":
+        if not hasattr(dspy.utils, "register_callback"):
+            pytest.skip("DSPy 3.4 has no registered callbacks")
+        dspy.utils.register_callback(events)
+        request.addfinalizer(lambda: dspy.utils.unregister_callback(events))
+    before = proxying.link.counts["mesh"]
+    lm = DummyLM([{"answer": "a"}])
+    vars(lm).update(callbacks_if("lm"))
+    with dspy.context(lm=lm, **callbacks_if("context")):
+        if is_async:
+            asyncio.run(Program().acall(question="q"))
+        else:
+            Program()(question="q")
+    partial = {"module": ["module"], "lm": ["lm"], "predictor's lm": ["lm"], "forward": ["lm", "module"]}
+    assert events.seen == partial.get(way, ["lm", "module", "module"])
+    assert proxying.link.counts["mesh"] - before == (way not in ("module", "lm", "predictor's lm"))
