@@ -17,7 +17,7 @@ from meshnode.integrations.dspy_patches.table import Feature, Hook
 
 installed: list[Feature] = []
 _problems: dict[Feature, str] = {}
-_lock = threading.Lock()
+_lock = threading.RLock()
 _resolve = functools.cache(pkgutil.resolve_name)
 
 
@@ -27,9 +27,9 @@ def install(feature: Feature) -> None:
         if feature in installed:
             return
         installed.append(feature)
-    for hook in feature.hooks:
-        if hook.patch:
-            when_imported(hook.module, functools.partial(_apply, feature, hook))
+        for hook in feature.hooks:
+            if hook.patch:
+                when_imported(hook.module, functools.partial(_apply, feature, hook))
 
 
 def problem_of(feature: Feature) -> str:
