@@ -115,7 +115,7 @@ def test_a_function_gets_objects_from_a_worker_of_another_release(worker, caller
         with meshnode.connect(sys.argv[1]) as mesh:
             for source in ("examples", "csv"):
                 data, _ = program.data_of(source, pathlib.Path())
-                result = mesh.evaluate("read", data, metric=styles.STYLES["dump"], keep=False)
+                result = mesh.evaluate("read", data, metric=styles.STYLES["class_is"], keep=False)
                 assert score.scores_of(result) == program.RIGHT_SCORES, result.results
     """
     with node_of(worker, tmp_path) as (processes, seed):
