@@ -86,6 +86,15 @@ class StandIn:
         )
 
 
+def stand_ins(value: Any, depth: int = 6) -> Iterator[StandIn]:
+    """Yield the placeholders in a value, and in its lists, tuples and dicts."""
+    if type(value) is StandIn:
+        yield value
+    elif depth > 0 and type(value) in (list, tuple, dict):
+        for item in value.values() if type(value) is dict else value:
+            yield from stand_ins(item, depth - 1)
+
+
 def register(kind: type[T], take: Callable[[T], Any], make: Callable[[Any], T], *, name: str | None = None) -> None:
     """Make a custom type serializable. Call this in the app's module, so that it runs on every node.
 

@@ -10,10 +10,12 @@ from typing import Any, TypeAlias
 import msgspec
 from msgspec.structs import replace
 
-from meshnode.core.run_warnings import collect_warnings, listen_for_warnings, log_once, warn
+from meshnode.core.logs import get_logger
+from meshnode.core.run_warnings import collect_warnings, listen_for_warnings, warn
 from meshnode.core.serialization import unpack
 from meshnode.core.spill_buffer import SpillBuffer
 from meshnode.core.text.counts import counted
+from meshnode.core.user_types import stand_ins
 from meshnode.errors import BudgetUsedUp, InvalidInput
 from meshnode.evaluation.dataset import packed_pair
 from meshnode.evaluation.metrics.results import Metrics, as_list, measure, resolve
@@ -24,7 +26,7 @@ from meshnode.evaluation.row_aggregator import RowAggregator
 from meshnode.evaluation.run_writer import OpenRun
 from meshnode.evaluation.stored_row import packed_values, to_row, with_scores
 from meshnode.programs.adapters import default_adapter
-from meshnode.programs.metric_labels import labels_of
+from meshnode.programs.metric_labels import Labels, labels_of
 from meshnode.programs.tasks.result import TaskError
 from meshnode.storage.pruning import AUTOSAVED
 from meshnode.storage.runs import NAME, PAGE_BYTES, PAGE_ROWS, Finished, Run, Runs
@@ -32,6 +34,8 @@ from meshnode.storage.runs import NAME, PAGE_BYTES, PAGE_ROWS, Finished, Run, Ru
 #: Scores the inputs of an evaluation with `predictions=True`, and passes each row to the callback in order.
 #: Returns what the metrics spent.
 Score: TypeAlias = Callable[[Iterable[Mapping[str, Any]], Callable[[Row], None]], Spent | None]
+
+log = get_logger("meshnode.evaluation")
 
 _decode_pending = msgspec.msgpack.Decoder(tuple[Finished, bool]).decode
 
@@ -41,18 +45,18 @@ def score_here(metrics: Metrics) -> Score:
     functions = resolve(metrics)
     adapter = default_adapter()
     restore = None if adapter is None else adapter.restorer(list(functions.values()))
-    may_need_types = any(callable(one) and labels_of(one) is None for one in as_list(metrics))
+    options = {labels_of(one) for one in as_list(metrics) if callable(one)}
 
     def score(inputs: Iterable[Mapping[str, Any]], on_row: Callable[[Row], None]) -> None:
         for index, given in enumerate(inputs):
             pair = packed_pair(given, index)
             try:
                 example, prediction = map(unpack, pair)
+                if options:
+                    _warn_of_lost_types(example, prediction, options)
                 if restore is not None:
                     prediction = restore(example, prediction, b"")
                 value, details = measure(functions, example, prediction)
-                if value < 1 and may_need_types:
-                    _warn_of_text_labels(example, prediction)
             except Exception as error:
                 on_row(Row(index, 0.0, error=TaskError.from_exception(error)))
             else:
@@ -61,14 +65,13 @@ def score_here(metrics: Metrics) -> Score:
     return score
 
 
-def _warn_of_text_labels(example: Mapping[str, Any], prediction: Mapping[str, Any]) -> None:
-    names = [name for name, value in prediction.items() if not isinstance(value, str | None)]
-    texts = ", ".join(repr(name) for name in names if isinstance(example.get(name), str))
-    if texts:
-        warn(
-            f'the metric got the labels of {texts} as text, unlike their predictions; pass labels="written" to confirm '
-            'that, or mesh= and labels="typed" for the types of a DSPy signature'
-        )
+def _warn_of_lost_types(example: Mapping[str, Any], prediction: Mapping[str, Any], options: set[Labels | None]) -> None:
+    advice = 'pass mesh= and labels="typed" for the types of a DSPy signature'
+    for placeholder in stand_ins([example, prediction]):
+        warn(f"the metric got a placeholder for a stored {placeholder.type}; evaluate again, or {advice}")
+    typed = [name for name, value in prediction.items() if not isinstance(value, str | None)]
+    if None in options and any(isinstance(example.get(name), str) for name in typed):
+        warn(f'the metric got labels as text, unlike their predictions; confirm with labels="written", or {advice}')
 
 
 def rescore(
@@ -90,7 +93,7 @@ def rescore(
     settings = {key: value for key, value in source.settings.items() if key not in dropped}
     settings |= {**metric_settings(metrics), "rescored_from": source.run_id}
     prepared = PreparedRun(KIND, source.program, settings, {NAME: name or None}, state)
-    with collect_warnings(log_once) as warnings, OpenRun(store, prepared) as run:
+    with collect_warnings(log.warning) as warnings, OpenRun(store, prepared) as run:
         warnings.restore(source.summary, is_shown=True)  # they apply to its predictions
         writer, spent, used_up = _Writer(run), None, None
         try:

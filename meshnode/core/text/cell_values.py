@@ -12,7 +12,7 @@ MAX_LITERAL_CHARS = 1 << 20  # Python's parser needs several hundred times as mu
 _STARTS = ("[", "(", "{", "set()")
 _TOKEN = re.compile(
     r"""(?P<space>\s*+)(?:
-        (?P<dtype>,\s*+dtype=[\w'<>]++)
+        (?P<type_name>,\s*+dtype=[\w'<>]++ | <\w++\.\w++: | (?<=['\"\d])>)
       | (?P<value>'(?:[^'\\]|\\.)*+' | "(?:[^"\\]|\\.)*+" | set\(\) | True | False | None | -?\d[\d.]*+(?:e[-+]?\d++)?)
       | (?:np\.\w++|array)?(?P<opening>[(\[{])
       | (?P<closing>[)\]}])
@@ -49,7 +49,7 @@ def is_printed_collection(text: str) -> bool:
 
 
 def _as_literal(text: str) -> str:
-    """Drop numpy's type names, and add the commas that it omits: Python would read ['a' 'b'] as ['ab']."""
+    """Drop the names of enums and numpy's types, and add omitted commas: Python would read ['a' 'b'] as ['ab']."""
     parts = []
     position = 0
     follows_value = False
@@ -59,7 +59,7 @@ def _as_literal(text: str) -> str:
             raise ValueError(_NOT_A_VALUE)
         position = token.end()
         kind = str(token.lastgroup)
-        if kind == "dtype":
+        if kind == "type_name":
             continue
         if follows_value and kind in ("value", "opening"):
             if not token["space"]:

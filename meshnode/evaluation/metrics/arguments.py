@@ -6,16 +6,17 @@ none                  dicts that act as those objects, and hold the views of `me
 
 from __future__ import annotations
 
+import contextlib
 from collections import defaultdict
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from typing import Any, TypeAlias
 
 from meshnode.core.run_warnings import warn
-from meshnode.core.user_types import StandIn
-from meshnode.evaluation.metrics.fields import Fields, RecordFields, as_fields
+from meshnode.core.user_types import stand_ins
+from meshnode.evaluation.metrics.fields import Fields, RecordFields, as_fields, case_tolerant_class
 from meshnode.programs.metric_labels import Labels, labels_of
 from meshnode.programs.tasks.expected_forms import Forms, expected_forms
-from meshnode.programs.tasks.metric_views import label_view, with_dict_access
+from meshnode.programs.tasks.metric_views import Report, label_view, with_dict_access
 from meshnode.programs.tasks.result import MetricValues, TypedPrediction
 from meshnode.programs.tasks.value_views import view_of
 
@@ -51,7 +52,7 @@ def metric_arguments(metric: Any, example: Any, prediction: Any) -> tuple[Any, A
     elif labels is not None:
         given = _real_example(values, labels)
         returned = values.returned
-        _warn_of_unknown_classes(returned)
+        _warn_of_other_types(values, labels)
     else:
         row = ViewedRow(values, expected_forms(metric))
         given, returned = row.arguments(dict(prediction))
@@ -70,26 +71,38 @@ def _built_in_arguments(values: MetricValues, predicted: Mapping[str, Any]) -> t
     return _argument(values.plain, values.typed, convert, set()), returned
 
 
-def _warn_of_unknown_classes(value: Any, depth: int = 4) -> None:
-    if isinstance(value, StandIn) and value.held is not None:
-        warn(f"the metric got a placeholder for a {value.type}; import that class in the script")
-    elif depth > 0 and (type(value) in (list, dict) or _is_record(value)):
-        for item in value if type(value) is list else value.values():
-            _warn_of_unknown_classes(item, depth - 1)
-
-
 def _real_example(values: MetricValues, labels: Labels) -> Any:
+    fields = {name: values.typed[name] for name in values.typed}
+    if labels == "typed":
+        fields.update(values.labels or {})
+    else:
+        fields.update({name: value for name, value in values.plain.items() if name not in values.own})
+    kind: Any = type(values.typed)
+    if values.columns:
+        kind = case_tolerant_class(kind)
+    names = {column: name for name, column in values.columns.items()}
+    example = kind({names.get(column, column): value for column, value in fields.items()})
+    with contextlib.suppress(ValueError):  # the inputs of a stored row are unknown without a node
+        return example.with_inputs(*(names.get(column, column) for column in values.typed.inputs()))
+    return example
+
+
+def _warn_of_other_types(values: MetricValues, labels: Labels) -> None:
+    """Warn of the values that do not have the form which the option asks for."""
+    _warn_of_stored(values.uncertain)
     if labels == "typed":
         warn(*values.typed_warnings)
-        changes = values.labels or {}
     else:
-        changes = {name: value for name, value in values.plain.items() if name not in values.own}
-    example = values.typed.copy()
-    for name, value in changes.items():
-        example[name] = value
-    for name, column in values.columns.items():
-        example[name] = example[column]
-    return example
+        for name in values.flattened:
+            warn(f'{name!r} is stored as plain values; if a dspy.Example had objects there, use labels="typed"')
+    for placeholder in stand_ins(dict(values.returned) if _is_record(values.returned) else values.returned):
+        if placeholder.held is not None:
+            warn(f"the metric got a placeholder for a {placeholder.type}; import that class in the script")
+
+
+def _warn_of_stored(names: Collection[str]) -> None:
+    for name in sorted(names):
+        warn(f"the stored {name!r} may have another type than `forward` returned; to be sure, evaluate again")
 
 
 class ViewedRow:
@@ -98,43 +111,49 @@ class ViewedRow:
     def __init__(self, values: MetricValues, forms: Forms) -> None:
         self._values = values
         self._forms = forms
-        self._read: set[str] = set()
+        self._read_labels: set[str] = set()
+        self._read_outputs: set[str] = set()
         self._viewed: set[str] = set()  # the fields that are not simply their objects
-        self._ambiguous_uses: dict[str, set[str]] = defaultdict(set)
+        self._label_uses: dict[str, set[str]] = defaultdict(set)  # the ambiguous ones, by field
+        self._output_uses: dict[str, set[str]] = defaultdict(set)
 
     def arguments(self, predicted: Mapping[str, Any]) -> tuple[Any, Any]:
         """Return the example and the prediction. predicted: the prediction's plain fields."""
-        example = _argument(self._values.plain, self._values.typed, self._label, self._read)
-        return example, _argument(predicted, self._values.returned, self._predicted, self._read)
+        example = _argument(self._values.plain, self._values.typed, self._label, self._read_labels)
+        return example, _argument(predicted, self._values.returned, self._predicted, self._read_outputs)
 
     def warn_of_ambiguity(self, score: float) -> None:
         """Warn of each ambiguous use. A view cannot see some, such as `is`, so also warn if a right answer lost."""
-        uses = [(name, use) for name in self._read for use in self._ambiguous_uses.get(name, ())]
+        _warn_of_stored(self._read_outputs.intersection(self._values.uncertain))
+        uses = {(name, use) for name in self._read_labels for use in self._label_uses.get(name, ())}
+        uses |= {(name, use) for name in self._read_outputs for use in self._output_uses.get(name, ())}
         for name, use in sorted(uses):
             warn(f"in a metric, {name!r} {use}; {_ADVICE}")
-        viewed = self._read & self._viewed
+        viewed = (self._read_labels | self._read_outputs) & self._viewed
         if score < 1 and viewed and not uses and self._is_right():
             names = ", ".join(map(repr, sorted(viewed)))
             warn(f"a prediction that equals its labels scored below 1, perhaps due to the types of {names}; {_ADVICE}")
 
     def _label(self, name: str, plain: Any, typed: Any) -> Any:
+        report = self._label_uses[name].add
         if name in self._values.own:
-            return self._object(name, plain, typed)
-        value = label_view(plain, typed, self._forms, self._ambiguous_uses[name].add)
+            return self._object(name, plain, typed, report)
+        if isinstance(plain, str) and self._typed_label(name, typed) is None:
+            report("has a blank cell, which is a string as written and None as an object")
+        value = label_view(plain, typed, self._forms, report)
         if value is not typed or not _are_equal(typed, self._typed_label(name, typed)):
             self._viewed.add(name)
         return value
 
     def _predicted(self, name: str, plain: Any, typed: Any) -> Any:
-        if self._values.is_inferred and type(plain) is str and type(typed) is not str:
-            self._viewed.add(name)
+        if name in self._values.uncertain:
             return view_of(plain, typed, self._forms)
-        return self._object(name, plain, typed)
+        return self._object(name, plain, typed, self._output_uses[name].add)
 
-    def _object(self, name: str, plain: Any, typed: Any) -> Any:
+    def _object(self, name: str, plain: Any, typed: Any, report: Report) -> Any:
         if object in self._forms.objects:
             return view_of(plain, typed, self._forms)
-        value = with_dict_access(plain, typed, self._ambiguous_uses[name].add)
+        value = with_dict_access(plain, typed, report)
         if value is not typed:
             self._viewed.add(name)
         return value
@@ -145,7 +164,8 @@ class ViewedRow:
     def _is_right(self) -> bool:
         """Return whether the prediction equals all of its labels that the metric has read."""
         values = self._values
-        labels = {name: self._typed_label(name, value) for name, value in values.typed.items() if name in self._read}
+        read = self._read_labels | {values.columns.get(name, name) for name in self._read_outputs}
+        labels = {name: self._typed_label(name, value) for name, value in values.typed.items() if name in read}
         if not _is_record(values.returned) and not isinstance(values.returned, Mapping):
             return any(_are_equal(label, values.returned) for label in labels.values())
         predicted = {values.columns.get(name, name): value for name, value in values.returned.items()}
@@ -178,4 +198,7 @@ def _argument(plain: Mapping[str, Any], typed: Any, convert: _Convert, read: set
             fields[name] = _argument(value, inner, convert, read)
         else:
             fields[name] = convert(name, value, inner)
-    return RecordFields(fields, typed, read) if is_record else Fields(fields)
+    if is_record:
+        return RecordFields(fields, typed, read)
+    read.update(fields)
+    return Fields(fields)

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from functools import cache
 from typing import Any
 
+from meshnode.core.text.suggestions import other_case
 from meshnode.programs.tasks.inputs import CaseTolerantDict
 from meshnode.programs.tasks.value_views import View
 
@@ -90,6 +92,22 @@ class RecordFields(Fields):
     def copy(self, **changes: Any) -> RecordFields:
         """Return a copy with these changes, as `dspy.Example.copy` does."""
         return RecordFields({**self, **changes}, self._record.copy(**changes), self._read)
+
+
+@cache
+def case_tolerant_class(kind: type) -> type:
+    """Return a subclass of `dspy.Example` that finds a field in any letter case, like `Fields`."""
+
+    def tolerant(method: Callable[..., Any]) -> Callable[..., Any]:
+        def find(example: Any, name: str, *arguments: Any, **options: Any) -> Any:
+            if not name.startswith("_") and name not in example:
+                name = other_case(name, example) or name
+            return method(example, name, *arguments, **options)
+
+        return find
+
+    methods = {name: tolerant(getattr(kind, name)) for name in ("__getattr__", "__getitem__", "get")}
+    return type(kind.__name__, (kind,), methods)
 
 
 def _attribute(fields: Mapping[Any, Any], name: str) -> Any:

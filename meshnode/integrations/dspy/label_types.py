@@ -44,7 +44,9 @@ def check_labels(written: Mapping[str, Any], kinds: Mapping[str, Any], predicted
             except ValueError as error:
                 is_text = kinds[name] is str and label is not None  # built-in metrics compare any value as text
                 warnings = checked.typed_warnings if is_text else checked.warnings
-                warnings.append(invalid_value_warning(name, kinds[name], error))
+                is_blank = label is None or (isinstance(label, str) and not label.strip())
+                reason = ValueError("it is blank") if is_blank else error
+                warnings.append(invalid_value_warning(name, kinds[name], reason))
                 continue
         label = checked.values[column]
         value = predicted.get(name)

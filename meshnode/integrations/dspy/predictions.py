@@ -12,11 +12,11 @@ from pydantic import BaseModel
 
 from meshnode.core.run_warnings import warn
 from meshnode.core.serialization import pack, unpack
-from meshnode.core.user_types import StandIn
+from meshnode.core.user_types import StandIn, stand_ins
 from meshnode.errors import InvalidInput
 from meshnode.evaluation.metrics.arguments import RETURN_VALUE
 from meshnode.integrations.dspy.codec import Classes, decode, encode_for_metric, encode_lossy, fields_of
-from meshnode.integrations.dspy.originals import classes_known_to
+from meshnode.integrations.dspy.originals import classes_known_to, has_objects
 from meshnode.integrations.dspy.predictor_inputs import convert_predictor_inputs
 from meshnode.integrations.dspy.program_types import (
     ProgramTypes,
@@ -25,6 +25,7 @@ from meshnode.integrations.dspy.program_types import (
     typed_fields,
     types_of,
 )
+from meshnode.integrations.dspy.typed_values import classes_in
 from meshnode.programs.tasks.observation import current_options
 from meshnode.programs.tasks.result import MetricValues, TypedPrediction
 from meshnode.programs.tasks.value_views import without_views
@@ -32,8 +33,6 @@ from meshnode.programs.tasks.value_views import without_views
 
 class DspyPrediction(TypedPrediction):
     """The result of a run in this worker. value: what it returned. observed: see `TypedExample.as_dspy`."""
-
-    is_inferred = False  # see `MetricValues`
 
     def __init__(self, fields: Mapping[str, Any], value: Any, types: ProgramTypes, observed: Mapping[str, Any]) -> None:
         super().__init__(fields)
@@ -48,8 +47,7 @@ class DspyPrediction(TypedPrediction):
 
     def objects(self, example: Any) -> MetricValues:
         """Type the example again, because the program may have changed its inputs."""
-        values = TypedExample(self._types, example, self._original).metric_values(self._value, self._observed)
-        return values._replace(is_inferred=self.is_inferred)
+        return TypedExample(self._types, example, self._original).metric_values(self._value, self._observed)
 
     def packed_objects(self, example: Any) -> bytes:
         """Serialize the objects. One that cannot be sent is left to its plain field."""
@@ -58,6 +56,36 @@ class DspyPrediction(TypedPrediction):
             return pack(encode_for_metric(list(values)))
         warn(*values.warnings)
         return pack(encode_lossy(list(values[:3]), {}, None, "", []))
+
+
+class _StoredPrediction(DspyPrediction):
+    """A row of an earlier run, which stored neither its types nor those of its example."""
+
+    def objects(self, example: Any) -> MetricValues:
+        values = super().objects(example)
+        predicted = predicted_fields(self._value)
+        uncertain = [name for name, value in self.items() if self._is_uncertain(name, predicted.get(name, value))]
+        flattened = [
+            name
+            for name, value in values.plain.items()
+            if name not in values.own and isinstance(value, dict | list) and has_objects(values.typed[name])
+        ]
+        return values._replace(uncertain=uncertain, flattened=flattened)
+
+    def _is_uncertain(self, name: str, restored: Any) -> bool:
+        """`forward` may have returned an object's text, or an enum member under another name."""
+        stored = self[name]
+        if any(stand_ins(stored)):
+            return True
+        if self._types.is_dspys or self._types.outputs.get(name) in (str, dspy.Reasoning):
+            return False
+        if type(stored) is str and type(restored) is not str:
+            return True
+        annotations = [self._types.outputs[name]] if name in self._types.outputs else self._types.outputs.values()
+        enums = [kind for one in annotations for kind in classes_in(one) if issubclass(kind, enum.Enum)]
+        choices = [member.value for kind in enums for member in kind]
+        items = stored if isinstance(stored, list | tuple | set) else [stored]
+        return any(type(item) in (str, int) and item in choices for item in items)
 
 
 class _Rebuilt(TypedPrediction):
@@ -100,7 +128,7 @@ def _with_placeholders(value: Any, where: str, depth: int = 4) -> Any:
     kind = type(value).__name__
     warn(
         f"{where} holds a {kind}, which cannot be serialized, so a placeholder is stored; only an @app.metric gets "
-        "the object, unless you register its type (meshnode.register)"
+        "the object, and only in this run, unless you register its type (meshnode.register)"
     )
     return StandIn(kind, where)
 
@@ -116,9 +144,7 @@ def _is_serializable(value: Any) -> bool:
 def stored_prediction(types: ProgramTypes, fields: Mapping[str, Any]) -> DspyPrediction:
     """Give the fields of an earlier run their types again."""
     predicted = typed_fields(fields, _matching_models(fields, types.classes) | types.fields, types.tools)
-    prediction = DspyPrediction(fields, _as_returned(predicted), types, types_of(predicted))
-    prediction.is_inferred = not types.is_dspys
-    return prediction
+    return _StoredPrediction(fields, _as_returned(predicted), types, types_of(predicted))
 
 
 def restorer(metrics: Sequence[Any]) -> Callable[[Any, Any, bytes], Any]:

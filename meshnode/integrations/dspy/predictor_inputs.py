@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import textwrap
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, NamedTuple
+from typing import Any, Literal, NamedTuple, get_origin
 
 import dspy
 
@@ -55,6 +55,8 @@ def typed_input(name: str, value: Any, annotation: Any, tools: Sequence[Any]) ->
 def invalid_value_warning(name: str, annotation: Any, error: ValueError) -> str:
     """Return the warning that a field's value does not fit its type."""
     shown = annotation.__name__ if isinstance(annotation, type) else textwrap.shorten(str(annotation), 120)
+    if get_origin(annotation) is Literal:  # the reason lists the choices
+        shown = "choice"
     return f"a value of {name!r} is not a valid {shown} ({_reason(error)}), so it was left unchanged; check the data"
 
 

@@ -135,7 +135,8 @@ def _expanded_object(value: Any, kind: type[Any], tools: Sequence[Any]) -> Any:
     if issubclass(kind, dspy.Tool) and isinstance(value, str):
         return next((tool for tool in tools if value in (tool.name, str(tool))), value)
     if issubclass(kind, enum.Enum) and isinstance(value, str):
-        return {**kind.__members__, **{str(member.value): member for member in kind}}.get(value, value)
+        printed = {f"{kind.__name__}.{name}": member for name, member in kind.__members__.items()}
+        return {**printed, **kind.__members__, **{str(member.value): member for member in kind}}.get(value, value)
     if issubclass(kind, pydantic.BaseModel) and isinstance(value, dict):
         fields = {key: field.annotation for name, field in kind.model_fields.items() for key in (name, field.alias)}
         return {name: _expanded(item, fields.get(name), tools) for name, item in value.items()}

@@ -114,7 +114,8 @@ class MetricValues(NamedTuple):
     own: the fields whose objects came with the example. labels: its other labels, with exactly their declared types;
     None if these are unknown. columns: the column of each field whose name has another letter case.
     warnings: about labels, unless the metric takes them as written. typed_warnings: only if it takes them typed.
-    is_inferred: the result was stored as plain fields, and may have had other types than those it has now.
+    uncertain: the fields of a stored prediction that may have had other types than they have now.
+    flattened: the fields of a stored example that may have been objects.
     """
 
     plain: Mapping[str, Any]
@@ -125,7 +126,8 @@ class MetricValues(NamedTuple):
     columns: Mapping[str, str] = {}
     warnings: Sequence[str] = ()
     typed_warnings: Sequence[str] = ()
-    is_inferred: bool = False
+    uncertain: Sequence[str] = ()
+    flattened: Sequence[str] = ()
 
 
 class TypedPrediction(dict[str, Any]):

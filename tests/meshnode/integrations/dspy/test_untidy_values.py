@@ -1,5 +1,6 @@
 """Labels that do not fit their types, lists in cells, and predictions that cannot be serialized."""
 
+import json
 import threading
 from typing import Literal
 
@@ -12,6 +13,7 @@ from meshnode.core.user_types import StandIn
 from meshnode.evaluation.metrics.results import measure, resolve
 from meshnode.integrations.dspy.worker import ServedProgram
 from meshnode.programs.metric_labels import with_labels
+from tests.meshnode.integrations.dspy.metric_styles.program import Size
 
 
 def returning(value, *kinds):
@@ -69,7 +71,8 @@ def test_a_label_that_does_not_fit_warns_unless_it_is_taken_as_written(kind, val
         (int, 3, "3.0"),
         (Literal["1", "2"], "1", "1"),
         (Literal[1, 2], 1, "1"),
-        (int | None, None, ""),
+        (Size, Size.LARGE, str(Size.LARGE)),
+        (list[Size], list(Size), str(list(Size))),
     ],
 )
 def test_a_cell_that_pandas_wrote_is_read(kind, value, label):
@@ -80,6 +83,25 @@ def test_a_cell_that_pandas_wrote_is_read(kind, value, label):
 @pytest.mark.parametrize(("kind", "value", "label"), [(str, "4", 4), (str, "4", ["four", 4]), (int, 4, [3, 4])])
 def test_a_built_in_metric_takes_numbers_and_several_answers_without_a_warning(kind, value, label):
     assert scored(returning(value, kind), label, "exact") == (1, "")
+
+
+@pytest.mark.parametrize("kind", [int | None, str | None])
+def test_a_blank_cell_is_none_if_typed_and_otherwise_warns(kind):
+    assert scored(returning(None, kind), "", with_labels(same, "typed")) == (1, "")
+    assert "has a blank cell" in scored(returning(1, kind), "", lambda gold, _: gold.answer is None)[1]
+
+
+def test_a_label_that_the_metric_does_not_read_gets_no_warning():
+    assert scored(returning([1], list[int]), "[1]", lambda _, found: json.loads("[1]") == found.answer) == (1, "")
+
+
+@pytest.mark.parametrize("labels", [None, "typed", "written"])
+@pytest.mark.parametrize("stored", [{"answer": "l"}, {"renamed": ["l"]}, {"source": StandIn("lock")}, {"text": "a"}])
+def test_a_stored_value_of_uncertain_type_warns(stored, labels):
+    metric = with_labels(lambda _, found: len(found.values()), labels)
+    with RunWarnings().as_current() as warnings:
+        measure(resolve(metric), {}, returning(None, Size).with_types(stored))
+    assert ("may have another type" in " ".join(warnings)) == ("text" not in stored)
 
 
 def test_several_answers_in_a_cell_get_advice():

@@ -56,6 +56,12 @@ def test_rescoring(mesh, tmp_path):
         assert "as text, unlike their predictions" in str(run.rescore(STYLES["equal_numbers"]).warnings)
 
 
+def test_rescoring_warns_of_the_objects_that_examples_have_lost(mesh, tmp_path):
+    with mesh.load_run(mesh.evaluate("read", data_of("examples", tmp_path)[0], keep=True).run) as run:
+        assert "'part' is stored as plain values" in " ".join(run.rescore("equal.written", mesh=mesh).warnings)
+        assert "a placeholder for a stored Size" in " ".join(run.rescore(STYLES["equal"]).warnings)
+
+
 def test_a_declared_function_keeps_its_option_when_it_is_passed(mesh, tmp_path):
     declared = meshnode.App().metric("truth", labels="typed")(STYLES["truth"])
     assert scores_of(mesh.evaluate("read", data_of("csv", tmp_path)[0], metric=declared)) == RIGHT_SCORES
@@ -63,7 +69,10 @@ def test_a_declared_function_keeps_its_option_when_it_is_passed(mesh, tmp_path):
 
 def test_a_column_may_differ_in_letter_case(mesh):
     rows = [{name.title(): value for name, value in row.items()} for row in ROWS]
-    assert mesh.evaluate("read", rows, metric="is_typed").score == 100
+    assert mesh.evaluate("read", rows, metric="all_labels.typed").score == 100
+    for labels in ("typed", "written"):
+        result = mesh.evaluate("read", rows, metric=lambda gold, _: gold.Mood == gold["mood"], labels=labels)
+        assert result.score == 100
 
 
 def test_a_run_resumes_only_with_the_same_option(mesh):

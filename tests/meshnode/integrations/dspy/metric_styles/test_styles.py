@@ -86,7 +86,7 @@ def test_without_the_option_a_style_is_right_or_warns(passed_as, source, mesh, t
 @pytest.mark.parametrize("source", SOURCES)
 def test_only_an_ambiguous_use_warns(source, mesh, tmp_path):
     data, _ = data_of(source, tmp_path)
-    clear = ["equal", "equal_numbers", "equal_lists", "members", "overlap", "tolerance", "days", "dump", "nested"]
+    clear = ["equal", "equal_lists", "members", "overlap", "tolerance", "days", "dump", "nested"]
     assert not mesh.evaluate("read", data, metric=clear).warnings
     if source != "examples":
         [warning] = mesh.evaluate("read", data, metric="str").warnings
