@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from meshnode.core.text.cell_values import parse_cell
@@ -52,18 +52,31 @@ def check_labels(written: Mapping[str, Any], kinds: Mapping[str, Any], predicted
         value = predicted.get(name)
         if type(label) is not str or value is None:
             continue
-        if type(value) is str and not value.startswith("[") and _is_list(label):
+        if type(value) is str and not value.startswith("[") and _holds(label, list):
             checked.warnings.append(
                 f"a value of {name!r} looks like a list, but is compared as text; if it holds several right "
                 f"answers, give --map {name}:json={column}"
             )
-        elif type(value) is not str and kinds.get(name, str) is str:
+        elif type(value) is not str and (kinds.get(name, str) is str or _holds(label, type(value))):
             checked.typed_warnings.append(
                 f"{name!r} stays text, because the signatures do not give it the type of its prediction, "
                 f"{type(value).__name__}; convert it with --map {name}:TYPE={column}, or in the metric with "
                 'labels="written"'
             )
     return checked
+
+
+def untyped_warnings(written: Mapping[str, Any], typed: Collection[str], inputs: Collection[str]) -> list[str]:
+    """Return a warning about the columns without a type, if no label has one, or they hold a list or dict as text."""
+    others = [name for name in written if name not in typed and name not in inputs]
+    if typed:
+        others = [name for name in others if _holds(written[name], list | dict)]
+    if not others:
+        return []
+    return [
+        f'labels="typed" leaves {", ".join(map(repr, others))} as written, because no output has such a name; rename a '
+        'label with --map OUTPUT=COLUMN, or convert it in the metric with labels="written"'
+    ]
 
 
 def _one_or_several(label: Any, kind: Any) -> Any:
@@ -79,8 +92,8 @@ def _one_or_several(label: Any, kind: Any) -> Any:
         raise
 
 
-def _is_list(text: str) -> bool:
+def _holds(cell: Any, kind: Any) -> bool:
     try:
-        return text.startswith("[") and isinstance(parse_cell(text), list)
+        return isinstance(cell, str) and cell.startswith(("[", "{")) and isinstance(parse_cell(cell), kind)
     except ValueError:
         return False

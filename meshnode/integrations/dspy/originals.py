@@ -51,8 +51,9 @@ def original_of(example: Any, fields: Mapping[str, Any]) -> bytes | None:
     """Return the packed `Original` of an example with these plain fields, or None if they say it all."""
     is_example = isinstance(example, dspy.Example)
     given = fields_of(example) if is_example else fields
-    values = {name: value for name, value in given.items() if has_objects(value) or exact_types.take(value)}
+    values = {name: value for name, value in given.items() if has_objects(value)}
     if is_example:
+        values |= {name: value for name, value in given.items() if exact_types.take(value)}
         return Original(values, inputs_of(example), list(given)).packed(fields)
     return Original(values, None, []).packed(fields) if values else None
 

@@ -70,6 +70,9 @@ class _StoredPrediction(DspyPrediction):
             for name, value in values.plain.items()
             if name not in values.own and isinstance(value, dict | list) and has_objects(values.typed[name])
         ]
+        untyped = {name: value for name, value in values.typed.labels().items() if name not in values.own}
+        for name in _matching_models(untyped, self._types.classes):
+            warn(f"{name!r} is scored as a stored dict; if a dspy.Example had a model there, evaluate again")
         return values._replace(uncertain=uncertain, flattened=flattened)
 
     def _is_uncertain(self, name: str, restored: Any) -> bool:

@@ -23,7 +23,7 @@ from meshnode.core.run_warnings import warn
 from meshnode.core.text.cell_values import is_printed_collection
 from meshnode.core.text.suggestions import other_case
 from meshnode.integrations.dspy.codec import Classes
-from meshnode.integrations.dspy.label_types import check_labels, output_types
+from meshnode.integrations.dspy.label_types import check_labels, output_types, untyped_warnings
 from meshnode.integrations.dspy.originals import has_objects, unpack_original
 from meshnode.integrations.dspy.predictor_inputs import SETTING, CallerValues, typed_input
 from meshnode.integrations.dspy.structure import named_predictors, tools_of
@@ -110,6 +110,7 @@ class TypedExample:
         """Pair this example with a result of the program. observed: see `as_dspy`."""
         predicted = predicted_fields(returned)
         labels = check_labels(self._untyped, {**types_of(predicted), **self._types.outputs}, predicted)
+        untyped = untyped_warnings(self._untyped, labels.values, {*self.columns.values(), *self._types.fields})
         missing = {*self.columns, *self._types.outputs, *predicted} - self._given.keys()
         columns = {name: other_case(name, self._given) for name in missing}
         return MetricValues(
@@ -120,7 +121,7 @@ class TypedExample:
             labels=labels.values,
             columns={name: column for name, column in columns.items() if column is not None},
             warnings=labels.warnings,
-            typed_warnings=labels.typed_warnings,
+            typed_warnings=[*labels.typed_warnings, *untyped],
         )
 
     def as_demo(self) -> tuple[dict[str, Any], bytes | None]:

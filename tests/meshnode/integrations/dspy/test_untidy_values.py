@@ -13,7 +13,7 @@ from meshnode.core.user_types import StandIn
 from meshnode.evaluation.metrics.results import measure, resolve
 from meshnode.integrations.dspy.worker import ServedProgram
 from meshnode.programs.metric_labels import with_labels
-from tests.meshnode.integrations.dspy.metric_styles.program import Size
+from tests.meshnode.integrations.dspy.metric_styles.program import Part, Size
 
 
 def returning(value, *kinds):
@@ -102,6 +102,23 @@ def test_a_stored_value_of_uncertain_type_warns(stored, labels):
     with RunWarnings().as_current() as warnings:
         measure(resolve(metric), {}, returning(None, Size).with_types(stored))
     assert ("may have another type" in " ".join(warnings)) == ("text" not in stored)
+
+
+@pytest.mark.parametrize(
+    ("row", "warns"),
+    [({"gold": "1"}, True), ({"answer": "1", "gold": "['a']"}, True), ({"answer": "1", "gold": "a note"}, False)],
+)
+def test_a_label_that_no_output_names_warns_if_it_should_be_typed(row, warns):
+    with RunWarnings().as_current() as warnings:
+        measure(resolve(with_labels(lambda *_: 0, "typed")), row, returning(1, int)(row))
+    assert ("leaves 'gold' as written" in " ".join(warnings)) == warns
+
+
+def test_a_stored_model_that_no_output_names_warns():
+    part = {"title": "bolt", "count": 3}
+    with RunWarnings().as_current() as warnings:
+        measure(resolve(lambda *_: 0), {"gold": part}, returning(None, Part).with_types({"return_value": part}))
+    assert "'gold' is scored as a stored dict" in " ".join(warnings)
 
 
 def test_several_answers_in_a_cell_get_advice():
