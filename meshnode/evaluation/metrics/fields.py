@@ -100,13 +100,13 @@ def case_tolerant_class(kind: type) -> type:
 
     def tolerant(method: Callable[..., Any]) -> Callable[..., Any]:
         def find(example: Any, name: str, *arguments: Any, **options: Any) -> Any:
-            if not name.startswith("_") and name not in example:
+            if not str(name).startswith("_") and name not in list(example):
                 name = other_case(name, example) or name
             return method(example, name, *arguments, **options)
 
         return find
 
-    methods = {name: tolerant(getattr(kind, name)) for name in ("__getattr__", "__getitem__", "get")}
+    methods = {name: tolerant(getattr(kind, name)) for name in ("__getattr__", "__getitem__", "__contains__", "get")}
     return type(kind.__name__, (kind,), methods)
 
 

@@ -73,6 +73,8 @@ def test_a_column_may_differ_in_letter_case(mesh):
     for labels in ("typed", "written"):
         result = mesh.evaluate("read", rows, metric=lambda gold, _: gold.Mood == gold["mood"], labels=labels)
         assert result.score == 100
+        result = mesh.evaluate("read", rows, metric=lambda gold, _: "Mood" in gold and 1 not in gold, labels=labels)
+        assert result.score == 100
 
 
 def test_a_run_resumes_only_with_the_same_option(mesh):
