@@ -10,8 +10,7 @@ from tests.support.waiting import wait_until
 pytestmark = pytest.mark.timeout(600)
 
 
-def test_a_released_node_follows_a_restore_and_can_take_over_the_restored_directory(tmp_path, monkeypatch):
-    monkeypatch.setenv("MESHNODE_RUNS", f"sqlite:///{tmp_path}/runs.db")
+def test_a_released_node_follows_a_restore_and_can_take_over_the_restored_directory(tmp_path):
     mesh, release = Mesh(tmp_path), RELEASES[-1]
 
     def command(*words):

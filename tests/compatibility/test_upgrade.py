@@ -31,6 +31,8 @@ class Mesh:
             **os.environ,
             "PYTHONPATH": f"{self.code[code]}:{HERE}",
             "MESHNODE_RUNTIME_DIR": str(self.folder / "run"),
+            # Another test may have left chunks in pytest's store, which lock out the releases before 0.5.0.
+            "MESHNODE_RUNS": f"sqlite:///{self.folder}/runs.db",
             "MESHNODE_GOSSIP_PROFILE": "local",
         }
         return subprocess.Popen([sys.executable, *command], env=environment, cwd=self.folder, **options)
