@@ -190,7 +190,7 @@ def _of_mesh(world, reports):
             yield "lost write", f"{node}: {sorted(lost)}"
         if world.pushes and world.pushes[-1] and report.app_versions != {world.pushes[-1]}:
             yield "lost push", f"{node}: {report.app_versions} instead of {world.pushes[-1]}"
-        if crash := re.search(r".*(Traceback|\"exception\"|Assertion failed).*", report.log):
+        if crash := re.search(r"^.*(Traceback|\"exception\"|Assertion failed)", report.log, re.MULTILINE):
             yield "traceback", report.log[crash.start() :][:2000]
 
 
@@ -266,9 +266,10 @@ def _first_of(run):
 
 def _had_stored(earlier, charge, faults):
     """Whether an earlier response to the same prompt had time to become durable."""
+    if earlier.prompt != charge.prompt or earlier.responded_at >= charge.at:
+        return False
     stored_at = earlier.responded_at + DURABLE_S
-    is_disturbed = any(one.at < stored_at and earlier.at < one.until + DURABLE_S for one in faults)
-    return earlier.prompt == charge.prompt and earlier.responded_at < charge.at and not is_disturbed
+    return not any(one.at < stored_at and earlier.at < one.until + DURABLE_S for one in faults)
 
 
 def _of_spend(world, run, reports):
