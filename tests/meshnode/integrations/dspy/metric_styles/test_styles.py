@@ -95,10 +95,12 @@ def test_only_an_ambiguous_use_warns(source, mesh, tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(600)  # about 500 evaluations in sequence
 @pytest.mark.parametrize("release", CHANGED)
 def test_a_style_that_worked_in_a_release_still_works(release, mesh, tmp_path):
     with node_of(release, tmp_path) as (processes, seed):
         client = processes.run(release, "-m", "metric_styles.score", seed, stdout=subprocess.PIPE)
+        processes.processes["client"] = client
         worked = json.loads(client.communicate()[0])
     for source, names in worked.items():
         assert len(names) > 20
