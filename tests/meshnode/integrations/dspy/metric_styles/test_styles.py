@@ -1,6 +1,7 @@
 """Crosses styles of metric with sources of data, and compares the scores with plain DSPy's and the releases'."""
 
 import contextlib
+import copy
 import json
 import shutil
 import subprocess
@@ -33,16 +34,17 @@ def misjudged(source):
     return set() if source == "examples" else {"text_beside_is"}
 
 
-def score_alone(metric, example):
+def score_alone(metric, example, prediction):
     try:
-        return float(metric(example, Reader()(**example.inputs())))
+        return float(metric(example, copy.deepcopy(prediction)))
     except (TypeError, ValueError, LookupError, AttributeError, SyntaxError):
         return 0.0  # as in `dspy.Evaluate`
 
 
 def scores_alone(source, folder):
     _, examples = data_of(source, folder)
-    return {name: [score_alone(metric, one) for one in examples] for name, metric in STYLES.items()}
+    runs = [(one, Reader()(**one.inputs())) for one in examples]  # only once, because a call is slow in DSPy 3.4
+    return {name: [score_alone(metric, *run) for run in runs] for name, metric in STYLES.items()}
 
 
 def failures(mesh, data, metrics):
