@@ -31,7 +31,6 @@ from meshnode.programs.isolation.program_copies import Built
 
 __all__: list[str] = []  # pytest finds the hooks by name
 
-ProgramMeta: Any = type(dspy.Module)
 PROGRAM = "proxied"
 BY_REFERENCE_PREFIX = "dspy-local-"  # name prefix of models passed by reference
 
@@ -42,6 +41,7 @@ class Proxying:
     """A context in which newly created programs run remotely."""
 
     def __init__(self) -> None:
+        hooks.require(table.PLUGIN_PROGRAMS)
         self._templates: dict[str, Any] = {}
         self._models: dict[str, Any] = {}
         self._numbers = itertools.count()
@@ -54,7 +54,6 @@ class Proxying:
             pass  # each call waits for a turn of the loop
         self.link = _LoopLink(self._client)
         self._undo = [
-            _patched(ProgramMeta, "__call__", self._make(ProgramMeta.__call__)),
             _patched(lm_serialization, "describe", self._describe(lm_serialization.describe)),
             _patched(state, "describe", self._describe(lm_serialization.describe)),
             _patched(worker, "make", self._make_model(lm_serialization.make)),
@@ -62,33 +61,29 @@ class Proxying:
             # The node shares the test's global callbacks, which get the events when they are replayed.
             _patched(recording, "_callbacks_with", lambda own: [own]),
         ]
+        hooks.install(table.PLUGIN_PROGRAMS)
         hooks.install(table.PLUGIN_CALLBACKS)
         _open.append(self)
 
     def close(self) -> None:
-        """Undo the patches and stop the mesh."""
+        """Stop proxying new programs, and stop the mesh."""
         _open.remove(self)
         for undo in self._undo:
             undo()
         self._client.close()
         self._node.close()
 
-    def _make(self, make: Any) -> Any:
-        def made(cls: type, *args: Any, **kwargs: Any) -> Any:
-            module = make(cls, *args, **kwargs)
-            if _is_on_node() or not hasattr(cls, "forward") or is_remote(module) or "forward" in vars(module):
-                return module
-            name = f"{cls.__name__}-{next(self._numbers)}"
-            try:
-                self._templates[name] = local(module)
-            except Exception:  # a program that cannot be copied cannot run remotely
-                self.link.counts["not proxied"] += 1
-                return module
-            self.link.know(name, module)
-            module.__class__ = proxied(self.link, name, cls)
-            return module
-
-        return made
+    def _make_remote(self, module: Any, cls: type) -> None:
+        if _is_on_node() or not hasattr(cls, "forward") or is_remote(module) or "forward" in vars(module):
+            return
+        name = f"{cls.__name__}-{next(self._numbers)}"
+        try:
+            self._templates[name] = local(module)
+        except Exception:  # a program that cannot be copied cannot run remotely
+            self.link.counts["not proxied"] += 1
+            return
+        self.link.know(name, module)
+        module.__class__ = proxied(self.link, name, cls)
 
     def _serve(self, inputs: dict[str, Any]) -> Any:
         """Dispatch a call to the named program, on the node."""
@@ -132,6 +127,14 @@ class _LoopLink(Link):
 
 def _is_on_node() -> bool:
     return dspy.settings.get("mesh_recording") is not None
+
+
+def _create_program(original: Callable[..., Any], cls: type, /, *args: Any, **kwargs: Any) -> Any:
+    """Create a program, which runs remotely if the plugin is active."""
+    module = original(cls, *args, **kwargs)
+    if _open:
+        _open[0]._make_remote(module, cls)
+    return module
 
 
 def _without_registered(original: Callable[[Any], list[Any]], instance: Any) -> list[Any]:

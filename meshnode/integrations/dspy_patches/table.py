@@ -179,6 +179,10 @@ TOOL_TRACEBACKS = Feature(
 
 # Installed by the pytest plugin.
 
+PLUGIN_PROGRAMS = Feature(
+    "running programs on a mesh under pytest",
+    Hook("dspy.primitives.module:ProgramMeta.__call__", f"{_PROGRAMS}.proxied:_create_program"),
+)
 PLUGIN_CALLBACKS = Feature(
     "delivering events once to a registered callback under pytest",
     Hook(f"{_CALLBACK}:_get_active_callbacks", f"{_PROGRAMS}.proxied:_without_registered", since=(3, 5)),

@@ -20,6 +20,7 @@ from meshnode.dspy import GEPA, Optimize
 from meshnode.errors import Missing
 from meshnode.integrations import dspy_provider
 from meshnode.integrations.dspy import cache, callback_events, internals, optimizers
+from meshnode.integrations.dspy.proxied import Proxying
 from meshnode.integrations.dspy.worker import ServedProgram
 from meshnode.integrations.dspy_patches import hooks, table, upstream
 from meshnode.models.gateway_address import KEY_VARIABLE
@@ -51,6 +52,9 @@ def remove(monkeypatch):
 
     def delete(hook):
         owner, name = hook._replace(in_closure="").locate()
+        if type in getattr(owner, "__mro__", ()):  # a metaclass would inherit the method, so remove the whole class
+            name = owner.__name__
+            owner = sys.modules[hook.module]
         for one in getattr(owner, "__mro__", [owner]):
             if name in vars(one):
                 monkeypatch.delattr(one, name)
@@ -163,9 +167,10 @@ def optimize_with_gepa():
     gepa.compile(dspy.Predict("question -> answer"), trainset=examples("train"))
 
 
-#: Uses of the features that have no patch. Any model call checks the others.
+#: Uses of the features that are checked as they start. Any model call checks the others.
 USES = {
     table.SHARED_CACHE: lambda: cache.share(None),
+    table.PLUGIN_PROGRAMS: Proxying,
     table.USAGE: import_internals,
     table.BOOTSTRAP: lambda: optimizers.MeshBootstrapFewShot(mesh_slots=lambda: 1),
     table.CALLBACKS: lambda: callback_events.EventRecorder(dspy.Predict("a -> b"), {}),
