@@ -125,6 +125,7 @@ class ViewedRow:
     def warn_of_ambiguity(self, score: float) -> None:
         """Warn of each ambiguous use. A view cannot see some, such as `is`, so also warn if a right answer lost."""
         _warn_of_stored(self._read_outputs.intersection(self._values.uncertain))
+        self._warn_of_skipped_columns()
         uses = {(name, use) for name in self._read_labels for use in self._label_uses.get(name, ())}
         uses |= {(name, use) for name in self._read_outputs for use in self._output_uses.get(name, ())}
         for name, use in sorted(uses):
@@ -133,6 +134,15 @@ class ViewedRow:
         if score < 1 and viewed and not uses and self._is_right():
             names = ", ".join(map(repr, sorted(viewed)))
             warn(f"a prediction that equals its labels scored below 1, perhaps due to the types of {names}; {_ADVICE}")
+
+    def _warn_of_skipped_columns(self) -> None:
+        """Warn if `in` has missed a field in another letter case, and the metric has not read it either."""
+        returned = self._values.returned
+        for name, column in self._values.columns.items():
+            skips_label = name in self._read_labels and column not in self._read_labels
+            skips_output = column in self._read_outputs and name not in self._read_outputs
+            if skips_label or (skips_output and _is_record(returned) and name in returned):
+                warn(f"in a metric, `in` does not match {column!r} to {name!r}, due to their letter case; {_ADVICE}")
 
     def _label(self, name: str, plain: Any, typed: Any) -> Any:
         report = self._label_uses[name].add

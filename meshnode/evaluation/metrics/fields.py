@@ -39,7 +39,7 @@ class Fields(CaseTolerantDict):
 class RecordFields(Fields):
     """The fields of a `dspy.Example` or a `dspy.Prediction`, with its class and its methods.
 
-    read: receives the name of each field that may have been read.
+    read: receives the name of each field that may have been read, or was looked for in vain.
     """
 
     __slots__ = ("_read", "_record")
@@ -62,6 +62,12 @@ class RecordFields(Fields):
     def __getitem__(self, name: str) -> Any:
         self._read.add(name)
         return super().__getitem__(name)
+
+    def __contains__(self, name: Any) -> bool:
+        is_present = super().__contains__(name)
+        if not is_present:
+            self._read.add(name)
+        return is_present
 
     def __iter__(self) -> Iterator[str]:
         """Also makes `dict(fields)` and `**fields` go through `__getitem__`."""

@@ -4,7 +4,11 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Collection, Mapping, Sequence
+from datetime import date, time
+from enum import Enum
+from numbers import Number
 from typing import Any, NamedTuple
+from uuid import UUID
 
 from meshnode.core.text.cell_values import parse_cell
 from meshnode.core.text.suggestions import other_case
@@ -66,17 +70,37 @@ def check_labels(written: Mapping[str, Any], kinds: Mapping[str, Any], predicted
     return checked
 
 
-def untyped_warnings(written: Mapping[str, Any], typed: Collection[str], inputs: Collection[str]) -> list[str]:
-    """Return a warning about the columns without a type, if no label has one, or they hold a list or dict as text."""
+def untyped_warnings(
+    written: Mapping[str, Any], typed: Collection[str], inputs: Collection[str], predicted: Mapping[str, Any]
+) -> list[str]:
+    """Return a warning about the columns without a type.
+
+    If any label has one, it names only those whose text is a list, a dict, or one of the predicted objects.
+    """
     others = [name for name in written if name not in typed and name not in inputs]
-    if typed:
-        others = [name for name in others if _holds(written[name], list | dict)]
+    if typed and others:
+        spellings = _spellings(predicted, typed)
+        cells = {name: written[name] for name in others if isinstance(written[name], str)}
+        others = [name for name, cell in cells.items() if cell.casefold() in spellings or _holds(cell, list | dict)]
     if not others:
         return []
     return [
         f'labels="typed" leaves {", ".join(map(repr, others))} as written, because no output has such a name; rename a '
         'label with --map OUTPUT=COLUMN, or convert it in the metric with labels="written"'
     ]
+
+
+def _spellings(predicted: Mapping[str, Any], labels: Collection[str]) -> set[str]:
+    """Return the predicted scalars that are not strings as a cell would hold them, in lower case."""
+    found = []
+    for name, value in predicted.items():
+        if isinstance(value, Enum):
+            found += [value, value.value]
+        elif isinstance(value, date | time):
+            found += [value, value.isoformat()]
+        elif isinstance(value, Number | UUID) and other_case(name, labels) is None:  # else an id may match by chance
+            found.append(value)
+    return {str(one).casefold() for one in found}
 
 
 def _one_or_several(label: Any, kind: Any) -> Any:

@@ -110,7 +110,8 @@ class TypedExample:
         """Pair this example with a result of the program. observed: see `as_dspy`."""
         predicted = predicted_fields(returned)
         labels = check_labels(self._untyped, {**types_of(predicted), **self._types.outputs}, predicted)
-        untyped = untyped_warnings(self._untyped, labels.values, {*self.columns.values(), *self._types.fields})
+        inputs = {*self.columns.values(), *self._types.fields}
+        untyped = untyped_warnings(self._untyped, labels.values, inputs, predicted)
         missing = {*self.columns, *self._types.outputs, *predicted} - self._given.keys()
         columns = {name: other_case(name, self._given) for name in missing}
         return MetricValues(

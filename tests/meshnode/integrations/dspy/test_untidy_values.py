@@ -2,6 +2,8 @@
 
 import json
 import threading
+from datetime import date
+from http import HTTPStatus
 from typing import Literal
 
 import dspy
@@ -112,6 +114,44 @@ def test_a_label_that_no_output_names_warns_if_it_should_be_typed(row, warns):
     with RunWarnings().as_current() as warnings:
         measure(resolve(with_labels(lambda *_: 0, "typed")), row, returning(1, int)(row))
     assert ("leaves 'gold' as written" in " ".join(warnings)) == warns
+
+
+@pytest.mark.parametrize(
+    ("value", "row", "warns"),
+    [
+        (HTTPStatus.OK, {"answer": "200", "gold": "200"}, True),
+        (date(2020, 1, 2), {"answer": "2020-01-02", "gold": "2020-01-02"}, True),
+        (True, {"note": "x", "gold": "true"}, True),
+        (1, {"answer": "1", "gold": "1"}, False),
+        ("a", {"note": "x", "gold": "a"}, False),
+    ],
+)
+def test_a_column_that_spells_a_predicted_object_warns(value, row, warns):
+    class Program(dspy.Module):
+        def forward(self):
+            return dspy.Prediction(answer=value, note="x")
+
+    with RunWarnings().as_current() as warnings:
+        measure(resolve(with_labels(lambda *_: 0, "typed")), row, ServedProgram(Program(), [])(row))
+    assert ("leaves 'gold' as written" in " ".join(warnings)) == warns
+
+
+@pytest.mark.parametrize(
+    ("metric", "warns"),
+    [
+        (lambda gold, found: "answer" not in gold or same(gold, found), True),
+        (lambda gold, found: all(found[name] == label for name, label in gold.items() if name in found), True),
+        (lambda gold, found: gold["answer" if "answer" in gold else "Answer"] == found.answer, False),
+        (lambda gold, found: gold.Answer == found.Answer, False),
+        (same, False),
+        ("exact", False),
+    ],
+)
+def test_a_metric_that_skips_a_column_in_another_letter_case_warns(metric, warns):
+    row = {"Answer": "a"}
+    with RunWarnings().as_current() as warnings:
+        measure(resolve(metric), row, returning("b", str)(row))
+    assert ("letter case" in " ".join(warnings)) == warns
 
 
 def test_a_stored_model_that_no_output_names_warns():
