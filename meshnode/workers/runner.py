@@ -81,7 +81,19 @@ _NOTHING: Mapping[str, Any] = MappingProxyType({})
 class _Running:
     """A running job. outcome: the message to send when it ends."""
 
-    __slots__ = ("dropped", "is_built", "job", "outcome", "prediction", "program", "task", "thread", "timer", "work")
+    __slots__ = (
+        "dropped",
+        "end_call",
+        "is_built",
+        "job",
+        "outcome",
+        "prediction",
+        "program",
+        "task",
+        "thread",
+        "timer",
+        "work",
+    )
 
     def __init__(self, job: int, work: Task | RunTool) -> None:
         self.job = job
@@ -93,6 +105,7 @@ class _Running:
         self.thread: Job | None = None
         self.task: asyncio.Task[None] | None = None
         self.timer: asyncio.TimerHandle | None = None
+        self.end_call: Callable[[], None] = _do_nothing
         self.dropped = False  # timed out or cancelled: discard the result
 
 
@@ -287,6 +300,7 @@ class Runner:
         if os.getpid() != self._pid:
             os._exit(0)  # an async program forked, and this is the child: it shares our socket and must not use it
         self._running.pop(running.job, None)
+        running.end_call()
         if running.timer is not None:
             running.timer.cancel()
         self._tool_client.abandon(running.job)
@@ -466,7 +480,7 @@ class Runner:
         tools = Tools(partial(self._tool_client.call, running.job))
         names = task.program, task.id or task.session, task.mark, task.user
         session = ProgramSession(task.session, task.caller, task.attempt, variables, tools, *names)
-        begin_call(names)
+        running.end_call = begin_call(names)
         _propagate_depth(running)
         return session
 
@@ -477,7 +491,7 @@ class Runner:
 def _propagate_depth(running: _Running) -> None:
     """Propagate the job's tool call depth, and a tool's owner, to the calls it makes."""
     if isinstance(running.work, RunTool):
-        begin_call(running.work.owner)
+        running.end_call = begin_call(running.work.owner)
     tool_depth.set(running.work.depth)
 
 

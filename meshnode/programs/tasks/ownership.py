@@ -18,7 +18,7 @@ from meshnode.core.task_context import UNKNOWN_USER, Owner, call_owner
 
 
 class _Call:
-    """A call in progress. It ends when no context refers to it any more."""
+    """A call. Contexts that outlive it, such as those of its background tasks, keep its owner."""
 
     __slots__ = ("__weakref__", "owner")
 
@@ -33,12 +33,21 @@ _starters: weakref.WeakKeyDictionary[threading.Thread, tuple[weakref.ref[_Call],
 _lock = threading.Lock()
 
 
-def begin_call(owner: Owner) -> None:
-    """Register the call that runs in the current context."""
+def begin_call(owner: Owner) -> Callable[[], None]:
+    """Register the call that runs in the current context. Return a function that ends it, from any thread."""
     _current.set(call := _Call(owner))
     call_owner.set(owner)
     with _lock:
         _running.add(call)
+    return functools.partial(_end_call, weakref.ref(call))
+
+
+def _end_call(reference: weakref.ref[_Call]) -> None:
+    """Stop charging unrelated threads to a call. A timer or uncollected garbage may hold its context for long."""
+    call = reference()
+    if call is not None:
+        with _lock:
+            _running.discard(call)
 
 
 def current_owner() -> Owner | None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import contextvars
 import uuid
 from collections.abc import Iterator
 from typing import Any
@@ -56,6 +57,30 @@ def test_a_budget_stops_requests_before_they_are_sent(shared_mesh: meshnode.Bloc
     session = shared_mesh.session(run=uuid.uuid4().hex, runs=":memory:", budget_usd=3.5 * USD)
     with session, pytest.raises(dspy.LMBillingError, match="budget"):
         [lm("Why?") for _ in range(10)]
+    assert 1 <= len(vendor.take()) <= 4
+
+
+@pytest.mark.parametrize("program", ["sync", "async"])
+def test_a_finished_call_in_this_process_does_not_take_a_sessions_charges(vendor: Vendor, program: str) -> None:
+    contexts = []
+
+    def answer(inputs):
+        contexts.append(contextvars.copy_context())  # as a timer, a task or uncollected garbage does
+        return {"answer": "yes"}
+
+    async def answer_async(inputs):
+        return answer(inputs)
+
+    app = meshnode.App()
+    app.program("sync", keeps="worker")(lambda: answer)
+    app.program("async", keeps="worker")(lambda: answer_async)
+    with meshnode.connect(app=app, seeds=()) as mesh:
+        assert mesh.evaluate(program, [{"question": "Why?", "answer": "yes"}], metric="exact").score == 100
+        assert contexts
+        lm = ordinary(vendor, cache=False)
+        session = mesh.session(run=uuid.uuid4().hex, runs=":memory:", budget_usd=3.5 * USD)
+        with session, pytest.raises(dspy.LMBillingError, match="budget"):
+            [lm("Why?") for _ in range(10)]
     assert 1 <= len(vendor.take()) <= 4
 
 
