@@ -38,6 +38,7 @@ def start_all(world, budget_cents):
     assert all(run.id for run in runs)
     for run in runs:
         wait_until(lambda run=run: world.vendor.is_holding(run.payer), f"requests of {run.name}")
+        world.note("the vendor holds a request of", run.name)
     time.sleep(checker.DURABLE_S)  # the checker expects only responses of this age to survive
     return runs
 
@@ -109,12 +110,13 @@ def test_one_host_is_absent(world):
     with world.fault("kill", absent):
         world.cluster.kill(absent)
     world.vendor.hold_after.clear()
-    assert statuses_of(world, runs) == {run.name: {"done"} for run in runs}
+    statuses = statuses_of(world, runs)
     world.push(present)
     world.write(present, 1)
+    world.cluster.restart(absent)  # before any assertion, because the later tests need it
+    assert statuses == {run.name: {"done"} for run in runs}
     assert world.pushes[-1]
     assert world.writes
-    world.cluster.restart(absent)
     finish(world)
 
 

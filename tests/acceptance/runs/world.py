@@ -211,6 +211,7 @@ class World:
             path, more, rest = (_script_submission if workload.is_script else _detached_submission)(run)
             run.id = (self.post(node, path, options | more, rest) or {}).get("run")
         else:
+            options["task_timeout_s"] = script.TASK_TIMEOUT_S
             run.id = self._submit_by_kind(workload.kind, script.examples(run.payer), options)
         if run.id:
             run.acknowledged["submit"] = time.monotonic()
@@ -315,7 +316,7 @@ def _script_submission(run):
 
 def _detached_submission(run):
     own = dict(script.OPTIONS[run.workload.work])
-    options = {"program": "qa", "metric": own.pop("metric")}
+    options = {"program": "qa", "metric": own.pop("metric"), "task_timeout_s": script.TASK_TIMEOUT_S}
     if key := HTTP_FIELDS[run.workload.kind]:
         options[key] = own
     return "/detached-runs", options, "\n".join(map(json.dumps, script.examples(run.payer))).encode()

@@ -13,6 +13,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 EXAMPLES = 24
+TASK_TIMEOUT_S = 600  # the vendor holds requests until all runs have started, which can take minutes under load
 OPTIONS = {
     "evaluation": {"metric": "exact"},
     "map": {"metric": "(none)"},
@@ -44,13 +45,14 @@ def run_on_mesh(work, payer, code="deployed"):
 
     import meshnode
 
+    options = {**OPTIONS[work], "task_timeout_s": TASK_TIMEOUT_S}
     with meshnode.connect(app=app if code == "shipped" else None) as mesh:
         if code == "detached":
             start = {"optimization": mesh.detached.optimize, "selection": mesh.detached.select_demos}
-            result = start.get(work, mesh.detached.evaluate)("qa", examples(payer), **OPTIONS[work]).wait()
+            result = start.get(work, mesh.detached.evaluate)("qa", examples(payer), **options).wait()
         else:
             start = {"optimization": mesh.optimize, "selection": mesh.demos.select}
-            result = start.get(work, mesh.evaluate)("qa", examples(payer), **OPTIONS[work])
+            result = start.get(work, mesh.evaluate)("qa", examples(payer), **options)
     if hasattr(result, "results"):
         return {"score": result.score, "answers": [row.error or row.prediction["answer"] for row in result.results]}
     return {"score": result.score}
