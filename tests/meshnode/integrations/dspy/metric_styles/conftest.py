@@ -5,8 +5,15 @@ import contextlib
 import pytest
 
 import meshnode
+from meshnode.core import user_types
 from tests.e2e.conftest import Cluster
 from tests.support.waiting import wait_until
+
+
+@pytest.fixture(autouse=True)
+def _without_app_types(monkeypatch):
+    """Forget the types of the programs that earlier tests have served in this process."""
+    monkeypatch.setattr(user_types, "_places", {})
 
 
 @pytest.fixture(scope="package")
