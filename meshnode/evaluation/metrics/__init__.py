@@ -123,7 +123,7 @@ def exact(example: Any, prediction: Any, trace: object = None) -> bool:
     """Return whether the normalized answers are equal. A predicted list must match the whole answer list."""
     given = _answer(prediction, "prediction")
     if isinstance(given, list | tuple):
-        return list(given) == list(_right_answers(example))
+        return list(given) == list(_as_sequence(_answer(example, "example")))
     return any(
         ((isinstance(given, str) or isinstance(right, View)) and right == given) or are_equal(right, final_text(given))
         for right in _right_answers(example)
@@ -156,7 +156,7 @@ def number(example: Any, prediction: Any, trace: object = None) -> bool:
     given = number_of(_answer(prediction, "prediction"))
     right = [number_of(answer) for answer in _right_answers(example)]
     if None in right:
-        raise LookupError("the example's 'answer' contains no number to compare; use exact or f1")
+        raise LookupError("the example's label contains no number to compare; use exact or f1")
     return given is not None and any(math.isclose(given, one or 0.0, rel_tol=1e-9) for one in right)
 
 
@@ -169,7 +169,7 @@ def choice(example: Any, prediction: Any, trace: object = None) -> bool:
     labels, texts = _options(example)
     right = [_label(answer, labels, texts) for answer in _right_answers(example)]
     if None in right:
-        raise LookupError("the example's 'answer' is not a multiple-choice letter; use exact or f1")
+        raise LookupError("the example's label is not a multiple-choice letter; use exact or f1")
     matched = next((label for label, text in zip(labels, texts, strict=False) if are_equal(text, given)), None)
     return (matched or choice_of(given)) in right
 
@@ -236,12 +236,14 @@ def _response(prediction: Any) -> str:
 
 
 def _right_answers(example: Any) -> Sequence[Any]:
-    answer = _answer(example, "example")
-    if not isinstance(answer, list | tuple):
-        return (answer,)
-    if not answer:
-        raise LookupError("the example's 'answer' is an empty list; give at least one reference answer")
-    return answer
+    answers = _as_sequence(_answer(example, "example"))
+    if not answers:
+        raise LookupError("the example's label is an empty list; give at least one reference answer")
+    return answers
+
+
+def _as_sequence(answer: Any) -> Sequence[Any]:
+    return answer if isinstance(answer, list | tuple) else (answer,)
 
 
 def _is_in(right: str, given: str) -> bool:

@@ -217,6 +217,11 @@ def test_missing_answer_is_reported(metric: Any) -> None:
         metric(Fields(answer=[]), Fields(answer="x"))
 
 
+def test_an_empty_list_is_the_label_of_a_predicted_list() -> None:
+    assert METRICS["exact"](Fields(answer=[]), Fields(answer=[]))
+    assert not METRICS["exact"](Fields(answer=[]), Fields(answer=["x"]))
+
+
 def test_answer_is_read_from_objects_with_attributes_too() -> None:
     class Prediction:
         answer = "Paris"
