@@ -71,6 +71,8 @@ def _outcome_pairs(run: Run) -> dict[str, object]:
     has_score = summary.get("score") is not None and run.settings.get("metric") != NO_METRIC
     shown = score_pairs(summary) if has_score else {}
     hidden = {MESH_STATUS, "warning", "score", "score_examples", "score_from", *shown}
+    if summary.get(MESH_STATUS) == "done" and summary.get("warnings"):
+        hidden.add("reason")  # it repeats them
     for name, value in summary.items():
         if name not in hidden and not isinstance(value, dict | list | None):
             shown[name] = _format(value)

@@ -8,6 +8,7 @@ from meshnode.cli.common.warning_output import print_warnings
 from meshnode.cli.evaluate.progress import progress_bar
 from meshnode.cli.runs.commands import _print
 from meshnode.cli.runs.resume_hint import print_continuation
+from meshnode.storage.run_liveness import MESH_STATUS
 from meshnode.storage.runs import Run
 
 RUN = Run(
@@ -33,6 +34,13 @@ def test_a_curve_is_drawn_for_a_score_that_changed(capsys):
     assert "score so far" not in capsys.readouterr().out
     _print(RUN, [], [], [(1, 50.0), (2, 75.0)], "")
     assert "score so far" in capsys.readouterr().out
+
+
+@pytest.mark.parametrize("status", ["done", "paused"])
+def test_a_finished_run_does_not_repeat_its_warnings_as_a_reason(capsys, status):
+    summary = {MESH_STATUS: status, "reason": "one; two", "warnings": ["one", "two"]}
+    _print(replace(RUN, summary=summary), [], [], [], "")
+    assert ("one; two" in capsys.readouterr().out) == (status != "done")
 
 
 @pytest.mark.parametrize("calls", [60, 80])
