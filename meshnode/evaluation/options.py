@@ -208,7 +208,8 @@ def apply_labels(metrics: Metrics, labels: Labels | None) -> Metrics:
     if callable(metrics):
         return with_labels(metrics, labels)
     if not any(map(callable, as_list(metrics))):
-        raise InvalidInput(f"labels applies to a function; for a named metric, write @app.metric(…, labels={labels!r})")
+        remedy = f"leave it out, and for an app's metric write @app.metric(…, labels={labels!r})"
+        raise InvalidInput(f"labels applies to a function; {remedy}")
     return [one if isinstance(one, str) else with_labels(one, labels) for one in as_list(metrics)]
 
 

@@ -48,9 +48,7 @@ def check_labels(written: Mapping[str, Any], kinds: Mapping[str, Any], predicted
             except ValueError as error:
                 is_text = kinds[name] is str and label is not None  # built-in metrics compare any value as text
                 warnings = checked.typed_warnings if is_text else checked.warnings
-                is_blank = label is None or (isinstance(label, str) and not label.strip())
-                reason = ValueError("it is blank") if is_blank else error
-                warnings.append(invalid_value_warning(name, kinds[name], reason))
+                warnings.append(invalid_value_warning(name, kinds[name], _explained(error, label, kinds[name])))
                 continue
         label = checked.values[column]
         value = predicted.get(name)
@@ -114,6 +112,23 @@ def _one_or_several(label: Any, kind: Any) -> Any:
             if isinstance(label, list) and label:
                 return [validated(one, kind) for one in label]
         raise
+
+
+def _explained(error: ValueError, label: Any, kind: Any) -> ValueError:
+    """Replace a label's validation error if it would not reveal the flaw."""
+    if label is None:
+        return ValueError("it is blank")
+    if not isinstance(label, str):
+        return error
+    stripped = label.strip()
+    if not stripped:
+        return ValueError("it is blank")
+    with contextlib.suppress(ValueError):
+        validated(stripped, kind)
+        return ValueError("it has spaces around it")
+    if stripped.startswith(("[", "{")) and not _holds(stripped, object):
+        return ValueError("it is malformed, or has an unquoted item such as nan or ...")
+    return error
 
 
 def _holds(cell: Any, kind: Any) -> bool:

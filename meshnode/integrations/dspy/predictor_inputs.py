@@ -5,7 +5,8 @@ from __future__ import annotations
 import contextlib
 import textwrap
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, Literal, NamedTuple, get_origin
+from types import NoneType, UnionType
+from typing import Annotated, Any, Literal, NamedTuple, Union, get_args, get_origin
 
 import dspy
 
@@ -54,10 +55,26 @@ def typed_input(name: str, value: Any, annotation: Any, tools: Sequence[Any]) ->
 
 def invalid_value_warning(name: str, annotation: Any, error: ValueError) -> str:
     """Return the warning that a field's value does not fit its type."""
-    shown = annotation.__name__ if isinstance(annotation, type) else textwrap.shorten(str(annotation), 120)
-    if get_origin(annotation) is Literal:  # the reason lists the choices
-        shown = "choice"
+    shown = _type_name(annotation)
     return f"a value of {name!r} is not a valid {shown} ({_reason(error)}), so it was left unchanged; check the data"
+
+
+def _type_name(annotation: Any) -> str:
+    """Return an annotation without its modules, and without its choices, which the error lists."""
+    origin = get_origin(annotation)
+    if origin is Literal:
+        return "choice"
+    if annotation is NoneType:
+        return "None"
+    if annotation is Ellipsis:
+        return "..."
+    names = [_type_name(one) for one in get_args(annotation)]
+    if origin is Annotated:
+        return names[0]
+    if origin in (Union, UnionType):
+        return " | ".join(names)
+    name = str(getattr(origin or annotation, "__name__", annotation))
+    return f"{name}[{', '.join(names)}]" if names else name
 
 
 def _reason(error: ValueError) -> str:

@@ -25,6 +25,7 @@ from meshnode.programs.tasks.value_views import View, make_view, map_values, vie
 Report: TypeAlias = Callable[[str], None]
 
 _COLLECTIONS = (list, tuple, set, frozenset, dict)
+_TEXT_METHODS = frozenset(dir(str)) - frozenset(dir(list))
 
 
 def with_dict_access(plain: Any, typed: Any, report: Report) -> Any:
@@ -53,8 +54,10 @@ def label_view(written: Any, typed: Any, forms: Forms, report: Report) -> Any:
             report("was passed as written, because the code seems to parse it")
             return written
         if isinstance(typed, forms.objects):
-            report("was passed as an object, because the code uses `is`")
+            report("was passed as an object, because the code uses `is` or `match`")
             return typed
+        if isinstance(typed, int) and enum.Enum in forms.objects:  # the code has `is` between two variables
+            report("is a view, which fails any test with `is`")
         return _new_view(written, typed, forms, report)
 
     return map_values(written, typed, one_label)
@@ -131,6 +134,12 @@ class _MetricView(View):
 
 class _CollectionCell(_MetricView):
     """The text of a list, tuple, set or dict."""
+
+    def __getattribute__(self, name: str) -> Any:
+        """Report the methods of a string. Code that accepts either form may have chosen them with `isinstance`."""
+        if name in _TEXT_METHODS and not name.startswith("_"):
+            self._report(f"is used as a string, although it holds a {type(self._typed).__name__}")
+        return super().__getattribute__(name)
 
     def __bool__(self) -> bool:
         return bool(self._typed)

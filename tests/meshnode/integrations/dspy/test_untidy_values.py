@@ -65,8 +65,40 @@ def test_a_label_that_does_not_fit_warns_unless_it_is_taken_as_written(kind, val
 
 
 @pytest.mark.parametrize(
+    ("kind", "label", "description"),
+    [
+        (Literal["a", "b"], "a ", "choice (it has spaces around it)"),
+        (list[Literal["a", "b"]], " ", "list[choice] (it is blank)"),
+        (list[str], "['a', nan]", "list[str] (it is malformed, or has an unquoted item"),
+        (tuple[int, ...], "[1 2 ... 9]", "tuple[int, ...] (it is malformed"),
+        (list[Part] | None, "none of them", "list[Part] | None (Input should be a valid list"),
+    ],
+)
+def test_the_warning_describes_the_type_and_the_flaw(kind, label, description):
+    assert f"is not a valid {description}" in scored(returning(None, kind), label, lambda *_: 0)[1]
+
+
+@pytest.mark.parametrize(("kind", "value", "label"), [(bool, True, "True"), (int, 3, "3")])
+def test_a_test_with_is_warns_whatever_the_score(kind, value, label):
+    score, warning = scored(returning(value, kind), label, lambda gold, found: 1 + (gold.answer is found.answer))
+    assert score == 1
+    assert "'answer' is a view, which fails any test with `is`" in warning
+
+
+def test_a_list_that_is_split_as_text_warns_even_if_no_prediction_is_right():
+    def recall(gold, found):
+        labels = gold.answer.split(",") if isinstance(gold.answer, str) else gold.answer
+        return len(set(labels) & set(found.answer)) / len(labels)
+
+    score, warning = scored(returning(["a"], list[str]), "['a', 'b']", recall)
+    assert score == 0  # as in plain DSPy on the same row
+    assert "'answer' is used as a string, although it holds a list" in warning
+
+
+@pytest.mark.parametrize(
     ("kind", "value", "label"),
     [
+        (list[str], [], "[]"),
         (list[str], ["a", "b"], "['a', 'b']"),
         (list[str], ["a", "b"], "['a' 'b']"),
         (set[str], set(), "set()"),
