@@ -14,6 +14,7 @@ from contextvars import ContextVar
 from typing import Any
 
 import msgspec
+from msgspec.structs import replace
 
 from meshnode.core.text.json_text import to_json
 from meshnode.usage import Tally, Use, counted_also
@@ -48,6 +49,7 @@ class AccountRecorder:
 
     def __init__(self) -> None:
         self._models = Tally()
+        self._of_program: list[Use] | None = None  # set once the metric runs
         self._steps: list[Step] = []
         self._left_out = 0
         counted_also.set(self._models)
@@ -60,8 +62,17 @@ class AccountRecorder:
         else:
             self._left_out += 1
 
+    def start_scoring(self) -> None:
+        """Attribute further model requests to the metric; see `Use.judge`."""
+        if self._of_program is None:
+            self._of_program = self._models.take()
+
     def result(self) -> Account | None:
         """Return the recorded usage and steps, or None if nothing was recorded."""
+        if self._of_program is not None:
+            judged = [replace(use, judge=use) for use in self._models.take()]
+            self._models.add([*self._of_program, *judged])
+            self._of_program = None
         uses = self._models.take()
         return Account(uses, self._steps, self._left_out) if uses or self._steps else None
 
@@ -82,6 +93,12 @@ def steps(found: Iterable[tuple[str, Any, Any]]) -> None:
     if _recorder.get() is not None:
         for one in found:
             step(*one)
+
+
+def start_scoring() -> None:
+    """Mark the end of the running program, and the start of its metric."""
+    if (recorder := _recorder.get()) is not None:
+        recorder.start_scoring()
 
 
 def recorded_steps() -> list[Step]:

@@ -36,6 +36,7 @@ class Use(msgspec.Struct, array_like=True):
 
     failing: failures since the last success. error: the latest such failure's message.
     priced: the number of requests with a known cost. money: their cost, in billionths of a dollar.
+    judge: the part of one program run's usage that its metric has caused, if any.
     """
 
     model: str
@@ -47,6 +48,27 @@ class Use(msgspec.Struct, array_like=True):
     error: str = ""
     priced: int = 0
     money: int = 0
+    judge: Use | None = None
+
+    def add(self, record: Use) -> None:
+        """Merge a later record into this one."""
+        self.answered += record.answered
+        self.failed += record.failed
+        self.prompt_tokens += record.prompt_tokens
+        self.completion_tokens += record.completion_tokens
+        self.priced += record.priced
+        self.money += record.money
+        self.failing = record.failing if record.answered else self.failing + record.failing
+        self.error = record.error if record.failing else "" if record.answered else self.error
+        if record.judge is not None:
+            self.judge = self.judge or Use(self.model)
+            self.judge.add(record.judge)
+
+    def to_dict(self) -> dict[str, Any]:
+        """Return the counters, without the cost and the judge's part."""
+        record = msgspec.structs.asdict(self)
+        del record["priced"], record["money"], record["judge"]
+        return record
 
 
 class Tally:
@@ -82,14 +104,7 @@ class Tally:
                 if (use := self._uses.get(record.model)) is None:
                     name = record.model if len(self._uses) < MAX_MODELS else OTHER
                     use = self._uses.setdefault(name, Use(name))
-                use.answered += record.answered
-                use.failed += record.failed
-                use.prompt_tokens += record.prompt_tokens
-                use.completion_tokens += record.completion_tokens
-                use.priced += record.priced
-                use.money += record.money
-                use.failing = record.failing if record.answered else use.failing + record.failing
-                use.error = record.error if record.failing else "" if record.answered else use.error
+                use.add(record)
 
     def take(self) -> list[Use]:
         """Return the counters and reset them."""
@@ -106,9 +121,7 @@ class Tally:
 
 
 def _plain(use: Use) -> dict[str, Any]:
-    record = msgspec.structs.asdict(use)
-    priced, money = record.pop("priced"), record.pop("money")
-    return {**record, "cost_usd": money / 1e9} if priced else record
+    return {**use.to_dict(), "cost_usd": use.money / 1e9} if use.priced else use.to_dict()
 
 
 def use_of(told: Mapping[str, Any]) -> Use:

@@ -353,6 +353,8 @@ class Models:
     def price(self, uses: Iterable[Use]) -> None:
         """Estimate from its tokens the cost of DSPy usage that `task_costs` could not attribute to the task."""
         for use in uses:
+            if use.judge is not None and not use.priced:
+                self.price([use.judge])
             if use.model.startswith(MESH_MODEL_PREFIX) and not use.priced:
                 count = max(1, use.answered)  # the sums must not select a long-context rate
                 tokens = Usage(round(use.prompt_tokens / count), round(use.completion_tokens / count))

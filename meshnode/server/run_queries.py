@@ -316,9 +316,7 @@ def _truncate(value: Any, most: int) -> Any:
 
 
 def _model_usage(use: Use) -> dict[str, Any]:
-    data = asdict(use)
-    del data["priced"], data["money"]
-    return {**data, "cost_usd": cost_of(use)}
+    return {**use.to_dict(), "cost_usd": cost_of(use)}
 
 
 @contextmanager

@@ -9,7 +9,7 @@ from functools import partial
 from types import MappingProxyType
 from typing import Any, TypeAlias
 
-from meshnode.account import AccountRecorder, recorded_steps
+from meshnode.account import AccountRecorder, recorded_steps, start_scoring
 from meshnode.core.run_warnings import RunWarnings, active_warnings
 from meshnode.core.serialization import unpack
 from meshnode.errors import InvalidInput
@@ -88,6 +88,7 @@ def prepare(app: App, task: Task) -> tuple[Any, Metric | None, bool]:
     def score(prediction: Any) -> Scored:
         if (observer := current_observer.get()) is not None:
             observer.start_scoring()
+        start_scoring()
         scored = metric_results.measure(functions, example, prediction)
         if options is not None and options.traced:
             step_feedback.add_step_feedback(functions, example, prediction, recorded_steps())

@@ -14,17 +14,16 @@ MAX_TASKS = 8192  # tasks that end without a reply leave their entry behind
 
 
 class TaskCosts:
-    """The number and cost of priced responses, by task and model."""
+    """The cost of each priced response in order, by task and model."""
 
     def __init__(self) -> None:
-        self._tasks: dict[str, dict[str, tuple[int, int]]] = {}
+        self._tasks: dict[str, dict[str, list[int]]] = {}
 
     def add(self, mark: str, name: str, money: int) -> None:
         """Record one response. name: the model as DSPy names it. money: in nanodollars."""
         models = self._tasks.setdefault(mark, {})
         if name in models or len(models) < MAX_MODELS:
-            count, total = models.get(name, (0, 0))
-            models[name] = count + 1, total + money
+            models.setdefault(name, []).append(money)
         if len(self._tasks) > MAX_TASKS:
             del self._tasks[next(iter(self._tasks))]
 
@@ -32,10 +31,13 @@ class TaskCosts:
         """Fill in the costs that a finished task's account lacks, and forget the task. Return whether it cost money."""
         models = self._tasks.pop(mark, {})
         for use in () if account is None else account.uses:
-            count, money = models.get(use.model, (0, 0))
-            if not use.priced and count >= use.answered > 0:
-                use.priced, use.money = use.answered, money
-        return any(money for _, money in models.values())
+            costs = models.get(use.model, [])
+            if not use.priced and len(costs) >= use.answered > 0:
+                use.priced, use.money = use.answered, sum(costs)
+                if use.judge is not None and use.judge.answered:  # the metric runs last
+                    use.judge.priced = use.judge.answered
+                    use.judge.money = sum(costs[-use.judge.answered :])
+        return any(map(any, models.values()))
 
 
 task_costs = TaskCosts()
