@@ -29,13 +29,14 @@ class MeanInterval:
     """Computes the confidence interval of one run's mean score, in bounded memory.
 
     Wilson's for right-or-wrong scores and Student's otherwise, both at Kish's effective sample size.
+    If all scores are from 0 to 1, so is the interval.
     """
 
     def __init__(self) -> None:
         self._copies: dict[bytes, int] = {}
         self._count = self._squared_copies = 0
         self._sum = self._squares = 0.0
-        self._is_binary = True
+        self._is_binary = self._is_share = True
 
     def add(self, digest: bytes, score: float) -> None:
         """Add a row's score. The digest of its example identifies duplicates."""
@@ -47,6 +48,7 @@ class MeanInterval:
         self._sum += score
         self._squares += score * score
         self._is_binary = self._is_binary and score in (0.0, 1.0)
+        self._is_share = self._is_share and 0 <= score <= 1
 
     def bounds(self) -> tuple[float, float] | None:
         """Return the interval in percentage points, or None if there are too few rows."""
@@ -61,7 +63,12 @@ class MeanInterval:
             margin = _student(int(size) - 1) * math.sqrt(max(0.0, self._squares / self._count - mean**2) / (size - 1))
         else:
             return None
-        return round(100 * (mean - margin), 2) + 0.0, round(100 * (mean + margin), 2)  # adding 0.0 avoids -0.0
+        low = mean - margin
+        high = mean + margin
+        if self._is_share:
+            low = max(0.0, low)
+            high = min(1.0, high)
+        return round(100 * low, 2) + 0.0, round(100 * high, 2)  # adding 0.0 avoids -0.0
 
 
 def _student(freedom: int) -> float:

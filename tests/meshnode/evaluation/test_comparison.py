@@ -100,7 +100,13 @@ def test_copies_of_an_example_add_no_evidence(distinct):
 @pytest.mark.parametrize("copies", [1, 7])
 @pytest.mark.parametrize(
     ("scores", "bounds"),
-    [([1] * 8 + [0] * 2, (49.02, 94.33)), ([0] * 10, (0, 27.75)), ([0.2, 0.4, 0.6], (-9.69, 89.69))],
+    [
+        ([1] * 8 + [0] * 2, (49.02, 94.33)),
+        ([0] * 10, (0, 27.75)),
+        ([0.2, 0.4, 0.6], (0, 89.69)),
+        ([2, 4, 6], (-96.87, 896.87)),
+        ([1, 1, 0.5], (11.62, 100)),
+    ],
 )
 def test_interval_of_one_run(scores, bounds, copies):
     interval = MeanInterval()
