@@ -19,13 +19,15 @@ from meshnode.evaluation.results import EvaluationResult, Progress, Row
 from meshnode.evaluation.run_writer import OpenRun
 from meshnode.mesh import Mesh
 from meshnode.models.limits.prices import cost_of
+from meshnode.usage import Use
 
 
 class BatchedEvaluation:
     """Evaluates one state. Batches may run concurrently, but must not overlap.
 
     rows: the finished ones by index into `examples`, with predictions only if `settings.keep_results`.
-    costs: their model cost in dollars, where it is known. evaluated: the program runs of the batches that have ended.
+    costs: their model cost in dollars, where it is known. judge_costs: the part that the metric has spent, if any.
+    evaluated: the program runs of the batches that have ended.
     running: the progress of the others. last: the result of the latest batch that has ended.
     on_change: called when any of these has changed.
     """
@@ -42,6 +44,7 @@ class BatchedEvaluation:
         self.examples = examples
         self.rows: dict[int, Row] = {}
         self.costs: dict[int, float] = {}
+        self.judge_costs: dict[int, float] = {}
         self.evaluated = 0
         self.running: dict[int, Progress] = {}  # by the batch's first index
         self.last: EvaluationResult | None = None
@@ -122,12 +125,18 @@ class BatchedEvaluation:
             run=None if self._run is None else self._run.run_id,
         )
 
+    def program_cost(self, index: int) -> float | None:
+        """Return the dollars of a row without those of its metric, if they are known."""
+        return self.costs[index] - self.judge_costs.get(index, 0.0) if index in self.costs else None
+
     def _compact(self, row: Row) -> Row:
         return row if self._settings.keep_results else replace(row, prediction=None)
 
     async def _add(self, rows: Sequence[Row]) -> None:
         if any(row.uses for row in rows):
-            self.costs |= await asyncio.to_thread(costs_of, {row.index: row for row in rows})
+            costs = await asyncio.to_thread(costs_of, {row.index: row.uses for row in rows})
+            self.costs |= costs
+            self.judge_costs |= costs_of({row.index: judges_of(row.uses) for row in rows if row.index in costs})
         self.rows |= {row.index: row for row in rows}
 
     def _changed(self) -> None:
@@ -135,9 +144,14 @@ class BatchedEvaluation:
             callback()
 
 
-def costs_of(rows: Mapping[int, Row]) -> dict[int, float]:
+def judges_of(uses: Sequence[Use]) -> list[Use]:
+    """Return the part of a row's usage that its metric has caused."""
+    return [use.judge for use in uses if use.judge is not None]
+
+
+def costs_of(rows: Mapping[int, Sequence[Use]]) -> dict[int, float]:
     """Return the model cost of each row in dollars, where it is known. Blocks, since it may load the prices."""
-    costs = {index: [cost_of(use) for use in row.uses if use.answered] for index, row in rows.items() if row.uses}
+    costs = {index: [cost_of(use) for use in uses if use.answered] for index, uses in rows.items() if uses}
     return {index: sum(filter(None, each)) for index, each in costs.items() if None not in each}
 
 

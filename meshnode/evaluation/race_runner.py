@@ -121,7 +121,7 @@ class RaceRunner(Generic[K]):
             following = (self._order[at] for at in range(self._added[key], len(self._order)))
             if indexes := list(takewhile(entrant.rows.__contains__, following)):
                 scores = [self._failed if (row := entrant.rows[one]).error else row.score for one in indexes]
-                self._race.add(key, scores, list(map(entrant.costs.get, indexes)))
+                self._race.add(key, scores, list(map(entrant.program_cost, indexes)))
                 self._added[key] += len(indexes)
                 self._started[key] = max(self._started[key], self._added[key])
         return bool(ended)

@@ -3,11 +3,14 @@
     search_space, mutation   the states that may be tried; sampling, mutation and crossover
     strategies, registry     random, bootstrap, beam, genetic, and plugins of the group "meshnode.strategies"
     reflective               the strategy gepa, which writes instructions
+    demo_fields, demo_labels the columns that a demo shows; the classes of the labels, and their weights
     demo_groups              diverse sets of demos, from which every search starts
+    demo_list                orders examples so that every prefix resembles the data
     ladder, demo_sizes       choose the number of demos
     demos                    demo selection, in which the nodes vote on the result
     typed_demos              has a worker write examples as DSPy saves them
     teacher                  collects demos for the predictors that the examples have no labels for
+    teacher_demos            keeps a partly right run from replacing a label
     verdict                  chooses a search's result from its trials and tests
     cost_rules, tradeoff     races that weigh cost; the table of score against cost
     state_precheck, estimate checks that candidates can be applied; the calls and dollars of a dry run
@@ -15,7 +18,8 @@
     no_signal, signal_check  stop a search in which every score is 0
     finite                   tries the states of a finite space without repeats
     trial_runner             evaluates candidates in batches, which `evaluation.race_runner` schedules
-    data_split               divides the examples by the program's inputs
+    data_split, near_copies  divide the examples by the program's inputs; `division` does so for an optimization
+    search_versions          the rules that a stored run resumes with; `run_version` chooses those of a new one
     held_out, reserve        the test set's score; the part of a dollar budget that is kept for them
     history                  persists every trial and finished example
     in_process               a search without a node, for `meshnode.dspy`

@@ -1,4 +1,4 @@
-"""Divides examples by the program's inputs, so that no input is on two sides. No I/O.
+"""Divides examples by the program's inputs, so that no input, or near-copy of one, is on two sides. No I/O.
 
 A hash of its inputs decides whether an example is for testing. So a search on a grown file, or with another seed,
 keeps the test examples of earlier ones, and never tests on what those have learned from.
@@ -19,7 +19,10 @@ from meshnode.core.serialization import pack
 from meshnode.core.text.suggestions import other_case
 from meshnode.errors import InvalidInput
 from meshnode.evaluation.labels import is_label_name
+from meshnode.evaluation.racing import shuffled
+from meshnode.optimization.demo_labels import DemoLabels
 from meshnode.optimization.held_out import MAX_TEST, MIN_TEST, Example
+from meshnode.optimization.near_copies import near_copies
 from meshnode.programs.nearest_demos import is_retrieval
 
 _BOOKKEEPING = re.compile(
@@ -28,15 +31,29 @@ _BOOKKEEPING = re.compile(
 
 
 class Inputs(NamedTuple):
-    """The fields that identify an example, and the keys of the examples that the base has as demos."""
+    """The fields that identify an example, and the keys of the examples that the base has as demos.
+
+    originals: see `near_copies`.
+    """
 
     names: Sequence[str]
     seen: Sequence[str] = ()
+    originals: Mapping[str, str] = {}
 
     def key(self, example: Example) -> str:
         """Return the hash of an example's inputs."""
         values = [example.get(name) for name in self.names]
         return hashlib.sha256(pack(_in_order(values))).hexdigest()[:16]
+
+    def group(self, example: Example) -> str:
+        """Return the key that an example shares with its near-copies."""
+        key = self.key(example)
+        return self.originals.get(key, key)
+
+    def with_copies(self, examples: Iterable[Example]) -> Inputs:
+        """Return inputs whose `group` knows the near-copies among these examples. CPU-bound."""
+        values = {self.key(one): [one.get(name) for name in self.names] for one in examples}
+        return self._replace(originals=near_copies(values))
 
 
 def find_inputs(examples: Sequence[Example], taken: Iterable[str] | None, base: Any) -> Inputs:
@@ -67,7 +84,7 @@ def take_test(
 ) -> tuple[list[Example], list[Example]]:
     """Split the pool into (the rest, about `share` of it but at most `most` test examples), avoiding `used`."""
     groups, chosen = _groups(pool, inputs), set[int]()
-    for key in sorted(groups.keys() - map(inputs.key, used)) if share * len(pool) >= MIN_TEST else ():
+    for key in sorted(groups.keys() - map(inputs.group, used)) if share * len(pool) >= MIN_TEST else ():
         if int(key, 16) >= share * 16 ** len(key) and len(chosen) >= MIN_TEST:
             break
         if len(chosen) + len(groups[key]) <= min(most, MAX_TEST):
@@ -87,10 +104,35 @@ def take_demos(pool: Sequence[Example], inputs: Inputs, count: int, seed: int) -
     return _partition(pool, chosen)
 
 
+def take_scored(pool: Sequence[Example], inputs: Inputs, labels: DemoLabels, count: int, seed: int) -> list[int]:
+    """Return the indices of up to `count` examples that score a list of demos, in random order.
+
+    They include rare labels, but leave one example of each for the list.
+    """
+    groups = [inputs.group(one) for one in pool]
+    order = list({groups[index]: index for index in shuffled(len(pool), seed)}.values())
+    spared = set(labels.one_of_each(pool, order).values())
+    return labels.with_every_class(pool, [index for index in order if index not in spared], count)[:count]
+
+
+def with_missing_labels(
+    scored: Sequence[Example], train: Sequence[Example], inputs: Inputs, labels: DemoLabels, most: int
+) -> tuple[list[Example], list[Example]]:
+    """Move an example of each label that `train` lacks out of the scoring set, if there are at most `most` labels."""
+    present = labels.one_of_each(train, range(len(train)))
+    available = labels.one_of_each(scored, range(len(scored)))
+    missing = {inputs.group(scored[index]) for label, index in available.items() if label not in present}
+    moved = {index for index, one in enumerate(scored) if inputs.group(one) in missing}
+    if len(present | available) > most or 2 * len(moved) > len(scored):
+        return list(scored), list(train)
+    rest, added = _partition(scored, moved)
+    return rest, [*train, *added]
+
+
 def _groups(pool: Sequence[Example], inputs: Inputs) -> dict[str, list[int]]:
     groups = defaultdict(list)
     for index, example in enumerate(pool):
-        groups[inputs.key(example)].append(index)
+        groups[inputs.group(example)].append(index)
     return groups
 
 

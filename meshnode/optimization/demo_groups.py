@@ -9,16 +9,16 @@ from __future__ import annotations
 import math
 import random
 from collections import Counter, defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from itertools import zip_longest
-from typing import Any, TypeAlias
+from typing import Any, NamedTuple, TypeAlias
 
 import msgspec
 
 from meshnode.programs.nearest_demos import WORD
 
 Example: TypeAlias = Mapping[str, Any]
-_Vector: TypeAlias = Mapping[str, int]
+Vector: TypeAlias = Mapping[str, int]
 
 MAX_EXAMPLES = 4000  # of a larger data set, only a sample is grouped
 MAX_CHARS = 1000  # of each field
@@ -26,6 +26,17 @@ MAX_LABEL_CHARS = 100
 SPLIT_ROUNDS = 4
 _key = msgspec.json.Encoder(order="deterministic").encode
 _UNIT = 10_000  # the length of a vector
+
+
+class DemoClass(NamedTuple):
+    """The indices of examples that belong together. weight: their claim to demos; 0 if they come last.
+
+    is_label: they have one label, which is to get a demo.
+    """
+
+    members: list[int]
+    weight: int
+    is_label: bool
 
 
 class DemoGroups:
@@ -62,7 +73,7 @@ class DemoGroups:
         return [index for rank in zip_longest(*self.groups) for index in rank if index is not None]
 
     def labels_first(self) -> list[int]:
-        """Return `by_rank`, with the first demo of each label in front. A label may have several groups."""
+        """Return `by_rank`, with the first demo of each label in front: the list of search version 6."""
         ranked = self.by_rank()
         if (label := label_field([self.demos[index] for index in ranked])) is None:
             return ranked
@@ -83,13 +94,31 @@ class DemoGroups:
         return DemoGroups(demos, [*replaced, *others[: max(0, count - len(replaced))]])
 
 
+def group_classes(
+    examples: Sequence[Example], classes: Sequence[DemoClass], inputs: Sequence[str], count: int
+) -> list[list[int]]:
+    """Return at least `count` groups for `DemoGroups`, or one for each example if there are fewer. Blocks."""
+    rng = random.Random(0)
+    wanted = [one for one in classes if one.weight]
+    missing = count - sum(len(one.members) for one in wanted)
+    others = [index for one in classes if not one.weight for index in one.members]
+    groups = [(float(one.weight), one.members) for one in wanted]
+    vectors = word_vectors({index: words_of(examples[index], inputs) for _, group in groups for index in group})
+    while len(groups) < count and (divisible := [one for one in groups if len(one[1]) > 1]):
+        weight, group = heaviest = max(divisible, key=lambda one: one[0])
+        groups.remove(heaviest)
+        groups += [(weight / 2, half) for half in _split(group, vectors, rng)]
+    groups.sort(key=lambda one: -one[0])
+    return [_typical_first(group, vectors) for _, group in groups] + [[index] for index in others[: max(0, missing)]]
+
+
 def group_demos(examples: Sequence[Example], count: int) -> DemoGroups:
-    """Divide the distinct examples into at least `count` groups, or one for each if there are fewer. Blocks."""
+    """Group the examples as search versions up to 6 do, by all of their columns. Blocks."""
     rng = random.Random(0)
     sample = rng.sample(range(len(examples)), min(len(examples), max(MAX_EXAMPLES, count)))
     indices = sorted({_key(examples[index]): index for index in sample}.values())
     label = label_field([examples[index] for index in indices])
-    vectors = _vectors({index: _words(examples[index], label) for index in indices})
+    vectors = word_vectors({index: words_of(examples[index], examples[index].keys() - {label}) for index in indices})
     by_label = defaultdict(list)
     for index in indices:
         by_label["" if label is None else str(examples[index][label])].append(index)
@@ -113,33 +142,35 @@ def label_field(examples: Sequence[Example]) -> str | None:
     return min(classes, key=lambda name: (name not in ("answer", "label"), -classes[name], str(name)), default=None)
 
 
-def _words(example: Example, label: str | None) -> set[str]:
-    texts = (value for name, value in example.items() if name != label and isinstance(value, str | list | dict))
+def words_of(example: Example, names: Iterable[str]) -> set[str]:
+    """Return the words at the start of these fields."""
+    texts = (value for name in names if isinstance(value := example.get(name), str | list | dict))
     return {word for text in texts for word in WORD.findall(str(text)[:MAX_CHARS].lower())}
 
 
-def _vectors(words: Mapping[int, set[str]]) -> dict[int, _Vector]:
+def word_vectors(words: Mapping[int, set[str]]) -> dict[int, Vector]:
+    """Return the TF-IDF vector of each set of words. All have the same length, except empty ones."""
     frequency = Counter(word for found in words.values() for word in found)
     idf = {word: round(100 * math.log((1 + len(words)) / seen)) + 1 for word, seen in frequency.items()}
-    vectors: dict[int, _Vector] = {}
+    vectors: dict[int, Vector] = {}
     for index, found in words.items():
         length = math.isqrt(sum(idf[word] ** 2 for word in found))
         vectors[index] = {word: _UNIT * idf[word] // length for word in found}
     return vectors
 
 
-def _sum(group: Sequence[int], vectors: Mapping[int, _Vector]) -> _Vector:
+def _sum(group: Sequence[int], vectors: Mapping[int, Vector]) -> Vector:
     total: Counter[str] = Counter()
     for index in group:
         total.update(vectors[index])
     return total
 
 
-def _dot(vector: _Vector, other: _Vector) -> int:
+def _dot(vector: Vector, other: Vector) -> int:
     return sum(weight * other.get(word, 0) for word, weight in vector.items())
 
 
-def _split(group: list[int], vectors: Mapping[int, _Vector], rng: random.Random) -> list[list[int]]:
+def _split(group: list[int], vectors: Mapping[int, Vector], rng: random.Random) -> list[list[int]]:
     """Halve a group by 2-means. Equal halves keep an outlier from getting a demo of its own."""
     order, half = rng.sample(group, len(group)), len(group) // 2
     first = vectors[order[0]]
@@ -150,7 +181,7 @@ def _split(group: list[int], vectors: Mapping[int, _Vector], rng: random.Random)
     return [order[:half], order[half:]]
 
 
-def _typical_first(group: Sequence[int], vectors: Mapping[int, _Vector]) -> list[int]:
+def _typical_first(group: Sequence[int], vectors: Mapping[int, Vector]) -> list[int]:
     """Sort a group by each example's similarity to the others."""
     total = _sum(group, vectors)
     return sorted(group, key=lambda i: (_dot(vectors[i], vectors[i]) - _dot(vectors[i], total), i))

@@ -36,12 +36,13 @@ def further_demos(space: Space) -> dict[str, Any]:
     found: dict[str, Any] = {}
     rng = random.Random(0)  # not the strategy's, whose other candidates stay as they are
     if space.retrieves_by:
-        distinct = list({to_json(dict(one)): one for one in (*space.demos, *space.examples)}.values())
+        examples = map(space.fields.as_demo, (*space.demos, *space.examples))
+        distinct = list({to_json(one): one for one in examples}.values())
         if pool := fitting(rng.sample(distinct, len(distinct)), MAX_POOL_BYTES):
             found[NEAREST_EXAMPLES] = Retrieval(space.max_demos, list(space.retrieves_by), pool).to_json()
     if space.allows_larger:
         indexes = (space.labeled_groups or space.groups).by_rank()[:LARGER]
-        larger = fitting([space.solved.get(index, space.demos[index]) for index in indexes], MAX_SET_BYTES)
+        larger = fitting([space.solved.get(index, space.demo(index)) for index in indexes], MAX_SET_BYTES)
         if len(larger) >= 2 * space.max_demos:
             found[LARGER_SET] = rng.sample(larger, len(larger))
     return found

@@ -30,10 +30,9 @@ class DemoSizes:
     """A `Strategy` that proposes prefixes of one list, on each model. most: the limit of that list's length."""
 
     def __init__(self, space: Space, rng: random.Random, most: int) -> None:
-        assert space.groups is not None, "the list is taken from the groups"
         self._space = space
         self._rng = rng
-        self._indexes = ladder.longest_list(space.groups.labels_first()[:most], lambda at: _size_bytes(space.demos[at]))
+        self._indexes = ladder.longest_list(space.listed[:most], lambda at: _size_bytes(space.demo(at)))
         self._trials: list[Trial] = []
         self._sizes: dict[int, int] = {} if demo_count(space.base) else {0: 0}  # by trial
         self._proposals = self._in_rounds()
@@ -57,7 +56,7 @@ class DemoSizes:
     def usual_candidates(self, demos: Sequence[Mapping[str, Any]] | None = None) -> list[Candidate]:
         """Return those that are scored if none fails, the longest first. demos: by default, the labeled list."""
         if demos is None:
-            demos = [self._space.demos[index] for index in self._indexes]
+            demos = list(map(self._space.demo, self._indexes))
         bases = bases_by_model(self._space)
         candidates = (_prefix(base, demos, size) for size in ladder.usual_sizes(len(demos)) for base in bases)
         return [one for one in candidates if one.state != self._space.base]
@@ -85,12 +84,13 @@ class DemoSizes:
         return Step(dict.fromkeys(step.wanted, examples), step.dropped) if len(step.wanted) == 1 else step
 
     def _in_rounds(self) -> Iterator[list[Candidate]]:
-        demos = [self._space.demos[index] for index in self._indexes]
+        demos = list(map(self._space.demo, self._indexes))
         if self.has_teacher:
             yield [teacher_for(self._space, self._indexes)]
             teacher = self._trials[-1]
             completed = list((dict(zip(self._indexes, demos, strict=True)) | teacher.solved).values())
-            demos = ladder.longest_list(completed if self._space.shows_labeled else teacher.demos, _size_bytes)
+            runs = list(teacher.solved.values()) if self._space.rules.protects_runs else []
+            demos = ladder.longest_list(completed if self._space.shows_labeled else teacher.demos, _size_bytes, runs)
         demos = ladder.shuffled_rungs(demos, self._rng)
         candidates = self.usual_candidates(demos)
         while candidates:

@@ -13,7 +13,10 @@ from meshnode.evaluation.scheduler.messages import RunTask, TaskReply
 from meshnode.mesh import Member, Mesh
 from meshnode.optimization.reflective.reflection_tasks import Reflection
 from meshnode.optimization.search_space import State
+from meshnode.optimization.teacher_demos import Steps
 from meshnode.programs.adapters import Predictor
+
+LABELED_STEPS = "mesh.labeled"
 
 
 class InProcessProgram(Protocol):
@@ -42,6 +45,9 @@ class InProcessProgram(Protocol):
 
     def readable(self, example: Mapping[str, Any], prediction: Any) -> tuple[Mapping[str, Any], Any]:
         """Return an example and its row's prediction as the script knows them."""
+
+    def steps_of(self, prediction: Mapping[str, Any]) -> Steps:
+        """Return the steps of a row's run. Its demo may name some under `LABELED_STEPS`; see `teacher_demos`."""
 
     def spent(self) -> Spent | None:
         """Return the usage so far, or None if there is none."""

@@ -28,7 +28,8 @@ TOP = 64
 RUNGS = (16, 4, 0)
 HALVES = (32, 16, 8, 4, 2, 1, 0)
 MIN_TOP = 8  # demos that are tried, however long they are
-GROUPS = 8  # the fewest labels or topics that the list takes its demos from, in turns
+MIN_RUNS = 4  # as many as DSPy's BootstrapFewShot shows
+GROUPS = 8  # the fewest labels or topics that a teacher's examples are taken from, in turns
 SCORED_EXAMPLES = 48
 MIN_SCORED = 32  # with little data, the list shrinks to leave so many, or else half of the examples
 MARGIN = 3  # examples by which a shorter list may trail before it is dropped
@@ -49,15 +50,22 @@ def usual_sizes(top: int) -> list[int]:
     return [size for size in sizes_for(top) if size == top or size in RUNGS]
 
 
-def longest_list(demos: Sequence[T], size_bytes: Callable[[T], int]) -> list[T]:
-    """Return the demos that fit in a prompt, preferring earlier ones; or the first `MIN_TOP` if that is more."""
-    taken = []
-    left_bytes = MAX_SET_BYTES
-    for demo in demos:
-        if size_bytes(demo) <= left_bytes:
-            taken.append(demo)
+def longest_list(demos: Sequence[T], size_bytes: Callable[[T], int], runs: Sequence[T] = ()) -> list[T]:
+    """Return the demos that fit in a prompt, preferring earlier ones; or the first `MIN_TOP` if that is more.
+
+    runs: those of the demos that are a teacher's successful runs. They hold each step's context, so the examples on
+    which it failed are shorter, and would displace them all. The first `MIN_RUNS` therefore stay, however long.
+    """
+    taken = {demos.index(run) for run in runs[:MIN_RUNS]}
+    left_bytes = MAX_SET_BYTES - sum(size_bytes(demos[at]) for at in taken)
+    required = sorted(taken)
+    for at, demo in enumerate(demos):
+        if at not in taken and size_bytes(demo) <= left_bytes:
+            taken.add(at)
             left_bytes -= size_bytes(demo)
-    return taken if len(taken) >= MIN_TOP else list(demos[:MIN_TOP])
+    if len(taken) < MIN_TOP:
+        taken = set(list(dict.fromkeys([*required, *range(len(demos))]))[:MIN_TOP])
+    return [demos[at] for at in sorted(taken)]
 
 
 def shuffled_rungs(demos: Sequence[T], rng: random.Random) -> list[T]:

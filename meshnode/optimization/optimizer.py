@@ -29,7 +29,7 @@ from meshnode.evaluation.conditions import measurement_warnings
 from meshnode.evaluation.dataset import Examples
 from meshnode.evaluation.pinning import PINNED, Pins
 from meshnode.evaluation.race_runner import MIN_LANES, RaceRunner
-from meshnode.evaluation.racing import Race, Rule, drop_trailing, failure_score, score_all, shuffled
+from meshnode.evaluation.racing import Race, Rule, drop_trailing, failure_score, score_all
 from meshnode.evaluation.run_writer import OpenRun, open_run
 from meshnode.mesh import Mesh
 from meshnode.models.limits.run_budget import add_advice, within_budget
@@ -142,7 +142,7 @@ class Optimizer:
         self._mesh, self._program, self._request, self._history = mesh, program, request, history
         self._space, self._strategy, self._test = search.space, search.strategy, search.test
         self._sizes = search.sizes
-        self._key = None if search.inputs is None else search.inputs.key
+        self._key = None if search.inputs is None else search.inputs.group
         self._max_trials, self._first_budget_usd = search.max_trials, search.first_budget_usd
         self._known = {} if history is None else history.known
         self._run_id = uuid4().hex if run is None else run.run_id  # one account for all trials
@@ -150,7 +150,8 @@ class Optimizer:
         size = len(self._space.examples)
         races = request.race and self._space.rules.races and getattr(self._strategy, "races", True)
         self._rule: Rule = getattr(self._strategy, "rule", _default_rule(self._space)) if races else score_all
-        self._order = shuffled(size, request.seed) if races or self._sizes else range(size)
+        self._shuffled = search.order
+        self._order = search.order if races or self._sizes else range(size)
         self._sample, self._runner.scored = Sample(size, len(self._test), len(self._space.demos)), size
         self._open_run = run
         self._reserve = Reserve(self._run_id, request.budget_usd or current_run().budget_usd)
@@ -242,14 +243,14 @@ class Optimizer:
         affordable, is_jobs = await stored_runs(run), False
         if affordable is None and self._first_budget_usd is None and not has_job_budget:
             return
-        order = shuffled(whole.scored, request.seed)
+        order = self._shuffled
         passes = LADDER_PASSES if request.only_chooses_size else FULL_PASSES if self._rule is score_all else RACE_PASSES
 
         async def price() -> float:
             """Return the cost of one run of the base and one of the costliest model with demos."""
             examples = [space.examples[index] for index in order[:PRICED_EXAMPLES]]
             is_labeled = space.shows_labeled and not space.teaches_first
-            labeled = [] if space.teaches_first else [dict(one) for one in space.demos[: space.shown]]
+            labeled = [] if space.teaches_first else list(map(space.demo, range(space.shown)))
             demos = {"demos": labeled} if space.shown else {}
             states = [{**space.base, **demos, **({MODEL: model} if model else {})} for model in space.models or [""]]
             base = await self._runner.price(space.base, examples, 0, True, job)
@@ -533,7 +534,8 @@ class Optimizer:
         if known.scores or not known.is_scored or not all(index in evaluation.rows for index in indexes):
             return known
         rebuilt = self._runner.trial(known.number, known.candidate, evaluation, indexes)
-        return replace(known, scores=rebuilt.scores, feedback=rebuilt.feedback, cost_usd=rebuilt.cost_usd)
+        known = replace(known, scores=rebuilt.scores, feedback=rebuilt.feedback)
+        return replace(known, cost_usd=rebuilt.cost_usd, judge_usd=rebuilt.judge_usd)
 
     def _is_unbuilt(self, number: int) -> bool:
         return number in self.done and not self.done[number].scores

@@ -15,7 +15,6 @@ import msgspec
 
 from meshnode.core.run_warnings import RunWarnings, warn
 from meshnode.core.serialization import pack
-from meshnode.core.text.counts import counted
 from meshnode.errors import InvalidInput
 from meshnode.evaluation.budget_check import inspect_program, needs_budget_check, warn_of_budget_gaps
 from meshnode.evaluation.dataset import Examples, read_all
@@ -25,15 +24,19 @@ from meshnode.evaluation.pinning import PINNED, Pins
 from meshnode.evaluation.racing import shuffled
 from meshnode.evaluation.request import PreparedRun, RunRequest, labels_setting, normalized
 from meshnode.evaluation.state_loading import state_as_object
-from meshnode.mesh import Member, Mesh
+from meshnode.mesh import Mesh
 from meshnode.optimization import ladder, registry
 from meshnode.optimization.base_state import default_base, on_listed_model, stored_settings
-from meshnode.optimization.data_split import Inputs, find_inputs, take_demos, take_test
-from meshnode.optimization.demo_groups import group_demos
+from meshnode.optimization.data_split import Inputs, find_inputs
+from meshnode.optimization.demo_fields import DemoFields, find_fields
+from meshnode.optimization.demo_groups import DemoGroups, group_demos
 from meshnode.optimization.demo_kinds import LARGER
+from meshnode.optimization.demo_labels import DemoLabels, blank_labels
+from meshnode.optimization.demo_list import demo_list
 from meshnode.optimization.demo_sizes import DemoSizes
+from meshnode.optimization.division import by_labels, divide, divide_by_rows
 from meshnode.optimization.finite import MAX_FIELD, WithoutRepeats, size_of
-from meshnode.optimization.held_out import Example, Key, split_off, unseen
+from meshnode.optimization.held_out import Example
 from meshnode.optimization.history import KIND, VERSION
 from meshnode.optimization.in_process import InProcessProgram
 from meshnode.optimization.options import OptimizeOptions
@@ -41,16 +44,23 @@ from meshnode.optimization.reflective import require_gepa
 from meshnode.optimization.reflective.precheck import check_reflection
 from meshnode.optimization.reflective.strategy import Gepa
 from meshnode.optimization.results import OptimizationProgress
+from meshnode.optimization.run_version import (
+    OLDER_JOB_VERSION,
+    TEACHER_LEVEL,
+    nodes_of,
+    version_of_job,
+    version_of_nodes,
+    warn_of_earlier_rules,
+)
 from meshnode.optimization.search_space import SEARCH_VERSION, Space, State, by_name, digest, domains
-from meshnode.optimization.search_versions import SearchRules, rules_of
+from meshnode.optimization.search_versions import rules_of
 from meshnode.optimization.state_precheck import check_candidates, check_models, shows_demos, takes_state
 from meshnode.optimization.strategies import Beam, Bootstrap, Genetic, RandomSearch, Strategy
 from meshnode.optimization.teacher import lacks_fields, unlabeled_steps
 from meshnode.optimization.typed_demos import as_demos, needs_typed_demos
 from meshnode.programs.adapters import Predictor
-from meshnode.programs.nearest_demos import NEAREST_FORMAT, retrieval_in
+from meshnode.programs.nearest_demos import retrieval_in
 from meshnode.programs.state_validation import MODEL
-from meshnode.programs.tasks.run_context import SEARCH_VERSION_KEY, current_run
 from meshnode.storage.runs import NAME
 
 MAX_TRIALS = "budget"  # the stored setting, under its name in earlier releases
@@ -60,11 +70,9 @@ IGNORES_LABELED = "ignores_labeled_demos"  # stored for the same reason
 TRACED = "traced_predictors"  # likewise
 TYPED_DEMOS = "typed_demos"
 TEACHES_FIRST = "teaches_first"
-SAMPLING_LEVEL = 2  # the protocol level from which a node can take over a run of search version 5
-LADDER_LEVEL = 3  # the one from which it knows max_demos="auto"
-OLDER_JOB_VERSION = 5  # the search version of 0.7.0, whose jobs did not store it
-TEACHER_LEVEL = 3  # the one from which it knows search version 6
-MAX_SCORED = 1000  # of the examples that a search divides by itself; more would add cost, and little precision
+FIELDS = "demo_fields"  # the stored `DemoFields`
+LADDER_LEVEL = 3  # the protocol level from which a node knows max_demos="auto"
+REPLAYED_VERSION = 6  # on a mesh, the searches of older jobs have this version
 BUILT_IN = RandomSearch, Bootstrap, Beam, Genetic  # a plug-in's states may have any shape
 
 
@@ -128,7 +136,7 @@ class InProcessRequest(OptimizationRequest, frozen=True, kw_only=True):
 class PreparedSearch(NamedTuple):
     """An optimization that is ready to start. max_trials: fewer than requested if the space is that small.
 
-    sizes: chooses the number of demos, before the strategy starts.
+    sizes: chooses the number of demos, before the strategy starts. order: in which races see the scoring set.
     """
 
     run: PreparedRun
@@ -139,6 +147,7 @@ class PreparedSearch(NamedTuple):
     inputs: Inputs | None = None
     first_budget_usd: float | None = None
     sizes: DemoSizes | None = None
+    order: Sequence[int] = ()
 
 
 def optimization_request(program: str, options: Mapping[str, Any]) -> OptimizationRequest:
@@ -198,20 +207,17 @@ async def prepare(
     stored = await stored_settings(request.run, request.runs) if isinstance(request.run, str) else None
     if request.chooses_size and version is not None:
         _require_ladder(mesh)
-    version = _version_for(mesh, version, request) if stored is None else int(stored.get(VERSION, 1))
-    job_sizes = current_run().job_sizes
-    if request.in_process is not None and job_sizes is not None:  # so that the job's responses are replayed
-        version = min(version, await job_sizes(SEARCH_VERSION_KEY, OLDER_JOB_VERSION) or version)
+    version = await _version_for(mesh, version, request) if stored is None else int(stored.get(VERSION, 1))
     if request.retrieve and not rules_of(version).races_kinds:
         raise InvalidInput("an earlier release started this run, or could take it over; upgrade, or leave out retrieve")
     if request.strategy == "gepa":
         await asyncio.to_thread(require_gepa)
     space, test, inputs = await _build_space(mesh, program, examples, request, pins, version, stored, check_s)
     identity = _resume_settings(request, space, test)  # of the examples as they were given
-    if space.has_typed_demos:
-        demos = await as_demos(mesh, program, request.tags, space.demos)
-        groups = None if space.groups is None else await asyncio.to_thread(group_demos, demos, space.max_demos)
-        space = dataclasses.replace(space, demos=demos, groups=groups)
+    demos = await as_demos(mesh, program, request.tags, space.demos) if space.has_typed_demos else space.demos
+    space, order = await asyncio.to_thread(_with_demos, space, demos, inputs, request.seed)
+    if stored is None and space.groups is not None:
+        warn_of_earlier_rules(version)
     strategy = make_strategy(space, request)
     is_built_in = type(strategy) in (*BUILT_IN, WithoutRepeats)
     is_plugin = not (is_built_in or isinstance(strategy, Gepa))
@@ -240,6 +246,8 @@ async def prepare(
     details |= {} if space.shows_labeled else {IGNORES_LABELED: True}
     details |= {TRACED: list(space.traced), TEACHES_FIRST: space.teaches_first} if space.traced else {}
     details |= {TYPED_DEMOS: True} if space.has_typed_demos else {}
+    if space.rules.follows_labels:
+        details[FIELDS] = msgspec.to_builtins(space.fields)
     if inputs is not None:
         details |= {INPUTS: list(inputs.names), SEEN: list(inputs.seen) or None}
     if pins and request.pin_variables and request.run is None:
@@ -249,7 +257,29 @@ async def prepare(
     if space.chooses_size:
         most = max(1, len(space.demos) // 2) if isinstance(strategy, Gepa) else ladder.TOP  # it reflects on the others
         sizes = DemoSizes(space, random.Random(f"sizes {request.seed}"), min(most, ladder.TOP))
-    return PreparedSearch(run, space, strategy, test, max_trials, inputs, budget_usd, sizes)
+    return PreparedSearch(run, space, strategy, test, max_trials, inputs, budget_usd, sizes, order)
+
+
+def _with_demos(space: Space, demos: Sequence[Example], inputs: Inputs | None, seed: int) -> tuple[Space, list[int]]:
+    """Return the space with its typed demos, their groups and their list, and the order of the scoring set. Blocks."""
+    order = shuffled(len(space.examples), seed)
+    if not (space.rules.draws_evenly and space.shown):
+        return dataclasses.replace(space, demos=demos), order
+    if not space.rules.follows_labels:
+        groups = group_demos(demos, space.max_demos)
+        listed = groups.labels_first() if space.chooses_size else []
+        return dataclasses.replace(space, demos=demos, groups=groups, listed=listed), order
+    assert inputs is not None, "these rules split by inputs"
+    labels = DemoLabels([*space.examples, *space.demos], space.fields)
+    groups = DemoGroups(list(map(space.fields.as_demo, demos)), labels.groups(space.demos, space.max_demos))
+    listed = []
+    if space.chooses_size:
+        distinct = list({inputs.group(one): index for index, one in enumerate(space.demos)}.values())
+        if len(distinct) == 1:
+            distinct = list(range(len(demos)))
+        listed = [distinct[at] for at in demo_list([space.demos[index] for index in distinct], labels, ladder.TOP)]
+        order = labels.with_every_class(space.examples, order, ladder.SCORED_EXAMPLES)
+    return dataclasses.replace(space, demos=demos, groups=groups, listed=listed), order
 
 
 def make_strategy(space: Space, request: OptimizationRequest) -> Strategy:
@@ -304,6 +334,7 @@ async def _build_space(
     rules, inputs, reflects = rules_of(version), None, request.strategy == "gepa"
     needs_train, predictors = max_demos > 0 or reflects, list[Predictor]()
     has_inputs = False
+    fields = DemoFields()
     if rules.splits_by_inputs:
         if stored is not None:
             inputs = Inputs(stored[INPUTS], stored.get(SEEN, ()))
@@ -311,11 +342,24 @@ async def _build_space(
             taken, own_demos, predictors = await _describe(mesh, program, request, check_s)
             inputs = find_inputs([*scored, *(test or ())], taken, [base, {"demos": own_demos}])
             has_inputs = not set(inputs.names).isdisjoint(taken or ())
+        given = [*scored, *(training or ()), *(test or ())]
+        if stored is not None:
+            fields = msgspec.convert(stored.get(FIELDS, {}), DemoFields)
+        elif rules.follows_labels:
+            fields = await asyncio.to_thread(find_fields, given, inputs.names, predictors, request.metric)
+            warn(blank_labels(given, fields))
         pool = [] if (retrieval := retrieval_in(base)) is None else retrieval.examples
-        scored, training, test = _divide(scored, training, test, needs_train, request, inputs, pool, rules)
+        if rules.groups_copies:
+            inputs = await asyncio.to_thread(inputs.with_copies, [*given, *pool])
+        scored, training, test = divide(scored, training, test, needs_train, request, inputs, pool, rules)
     else:
-        scored, training, test = _divide_by_rows(scored, training, test, needs_train, request, rules.holds_out)
-    if request.only_chooses_size:
+        scored, training, test = divide_by_rows(scored, training, test, needs_train, request, rules.holds_out)
+    if rules.follows_labels and inputs is not None and max_demos > 0:
+        labels = await asyncio.to_thread(DemoLabels, [*scored, *training], fields)
+        scored, training = await asyncio.to_thread(by_labels, scored, training, request, inputs, labels)
+        if request.only_chooses_size and not test:
+            warn(labels.inflation_warning(ladder.SCORED_EXAMPLES))
+    elif request.only_chooses_size:
         scored = [scored[index] for index in sorted(shuffled(len(scored), request.seed)[: ladder.SCORED_EXAMPLES])]
     has_groups = rules.draws_evenly and max_demos > 0 and bool(training)
     # GEPA needs examples to reflect on that are not demos.
@@ -333,7 +377,7 @@ async def _build_space(
         variables=variables,
         examples=scored,
         version=version,
-        groups=await asyncio.to_thread(group_demos, training, max_demos) if has_groups else None,
+        fields=fields,
         models=models,
         target=request.target,
         retrieves_by=inputs.names if inputs and request.retrieve else (),
@@ -384,108 +428,21 @@ async def _describe(
     return described.get("inputs"), described.get("demos"), predictors
 
 
-def _version_for(mesh: Mesh, newest: int | None, request: OptimizationRequest) -> int:
+async def _version_for(mesh: Mesh, newest: int | None, request: OptimizationRequest) -> int:
     if newest is not None:
-        return min([newest, *map(_newest_version_of, _nodes_of(mesh))])
-    if callable(request.metric) and any(one.protocol_level < TEACHER_LEVEL for one in _nodes_of(mesh)):
+        return version_of_nodes(mesh, newest)
+    if callable(request.metric) and any(one.protocol_level < TEACHER_LEVEL for one in nodes_of(mesh)):
         return 5  # the teachers of their workers need a named metric
-    return SEARCH_VERSION
+    return await version_of_job(SEARCH_VERSION, REPLAYED_VERSION if request.in_process is None else OLDER_JOB_VERSION)
 
 
 def _require_ladder(mesh: Mesh) -> None:
-    older = sorted(one.name for one in _nodes_of(mesh) if one.protocol_level < LADDER_LEVEL)
+    older = sorted(one.name for one in nodes_of(mesh) if one.protocol_level < LADDER_LEVEL)
     if older:
         raise InvalidInput(
             f"{older[0]} could take this run over, but its release cannot choose the number of demos; upgrade it, or "
             "run the optimization attached"
         )
-
-
-def _nodes_of(mesh: Mesh) -> list[Member]:
-    return [one for one in mesh.members() if one.role == "node" and one.state != "left"]
-
-
-def _newest_version_of(node: Member) -> int:
-    if node.format >= NEAREST_FORMAT:
-        return 6 if node.protocol_level >= TEACHER_LEVEL else 5 if node.protocol_level >= SAMPLING_LEVEL else 4
-    return 3 if node.splits_by_inputs else 2
-
-
-def _divide(
-    examples: list[Example],
-    train: list[Example] | None,
-    given_test: list[Example] | None,
-    needs_train: bool,
-    request: OptimizationRequest,
-    inputs: Inputs,
-    retrieved: Sequence[Example],
-    rules: SearchRules,
-) -> tuple[list[Example], list[Example], list[Example]]:
-    """Return the scoring set, the demo source and the test set. retrieved: the base's pool, never tested on."""
-    seen, is_halved = set(inputs.seen), train is None and needs_train
-    shown = [one for one in examples if inputs.key(one) in seen] if seen else []
-    pool = [one for one in examples if inputs.key(one) not in seen] if seen else examples
-    if not pool:
-        raise InvalidInput("every example is a demo of the base, which would copy its answer; give further examples")
-    if is_halved:
-        _require_two(examples)
-    elif shown:
-        warn(f"left out {counted(len(shown), 'example')} that the base has among its demos")
-    half, test = len(examples) // 2, list[Example]()
-    if given_test is None:
-        most = half - request.max_demos if is_halved else half
-        pool, test = take_test(pool, inputs, request.test_share, most, [*(train or ()), *retrieved])
-    if is_halved:
-        share = (0.5 - request.test_share) / (1 - request.test_share)  # of what the test has left
-        count = max(request.max_demos, round(share * (len(examples) - len(test)))) if test else half
-        if request.chooses_size:
-            count = max(count, ladder.top_size(len(examples) - len(test)))
-        count = max(count - len(shown), len(pool) - MAX_SCORED if rules.samples else 0)
-        pool, train = take_demos(pool, inputs, count, request.seed)
-        train += shown
-    if given_test is None:
-        return pool, train or [], unseen(test, ())
-    used = [*examples, *retrieved, *(train or ()), *(one for one in given_test if inputs.key(one) in seen)]
-    return pool, train or [], unseen_part(given_test, used, inputs.key)
-
-
-def _divide_by_rows(
-    examples: list[Example],
-    train: list[Example] | None,
-    given_test: list[Example] | None,
-    needs_train: bool,
-    request: OptimizationRequest,
-    holds_out: bool,
-) -> tuple[list[Example], list[Example], list[Example]]:
-    """Divide the examples as search versions 1 and 2 do."""
-    is_halved = train is None and needs_train
-    scored, training = _split(examples, request.seed) if is_halved else (examples, train or [])
-    if given_test is not None:
-        if not holds_out:
-            raise InvalidInput(
-                "an earlier release started this run without a test set; leave it out, or start a new run"
-            )
-        return scored, training, unseen_part(given_test, [*scored, *training], None)
-    count = int(request.test_share * len(examples)) if holds_out else 0
-    if is_halved:
-        training, test = split_off(training, min(count, len(training) - request.max_demos), scored, request.seed)
-    else:
-        scored, test = split_off(scored, count, training, request.seed)
-    return scored, training, test
-
-
-def unseen_part(given: Sequence[Example], used: Sequence[Example], key: Key | None) -> list[Example]:
-    """Return the given test examples that are not among `used`. Warns of the others, or raises InvalidInput."""
-    if not (test := unseen(given, used, key)):
-        raise InvalidInput("the test set has no example that the search does not use; give separate examples")
-    if len(test) < len(given):
-        warn(f"{len(given) - len(test)} test examples are left out, because the search uses them too")
-    return test
-
-
-def _require_two(examples: Sequence[Example]) -> None:
-    if len(examples) < 2:
-        raise InvalidInput("one example can't be both a demo and scored; give more examples, or a separate train set")
 
 
 def _as_tuple(given: Any) -> tuple[str, ...]:
@@ -503,17 +460,6 @@ def _as_json(base: State) -> dict[str, Any]:
 async def _takes_state(mesh: Mesh, program: str, request: OptimizationRequest) -> bool:
     return await takes_state(
         mesh, program, distributed=request.distributed, tags=request.tags, timeout_s=request.task_timeout_s
-    )
-
-
-def _split(examples: Sequence[Mapping[str, Any]], seed: int) -> tuple[list[Mapping[str, Any]], list[Mapping[str, Any]]]:
-    """Split examples into (scoring set, demo source)."""
-    _require_two(examples)
-    order = random.Random(seed).sample(range(len(examples)), len(examples))
-    training = set(order[: len(examples) // 2])
-    return (
-        [example for index, example in enumerate(examples) if index not in training],
-        [example for index, example in enumerate(examples) if index in training],
     )
 
 

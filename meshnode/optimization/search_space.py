@@ -13,6 +13,7 @@ import msgspec
 from meshnode.core.text.parse_values import json_or_text, parse_typed_list
 from meshnode.core.text.suggestions import did_you_mean
 from meshnode.errors import InvalidInput
+from meshnode.optimization.demo_fields import DemoFields
 from meshnode.optimization.search_versions import RULES, SearchRules, rules_of
 from meshnode.programs.dspy_state import SavedProgram
 from meshnode.programs.nearest_demos import demo_count, is_retrieval
@@ -64,6 +65,7 @@ class Space:
     traced: the predictors whose calls a teacher records; if empty, its demos consist of the program's outputs.
     teaches_first: a teacher runs before the strategy starts. solved: its demos, by index into `demos`. If there are
     any, `groups` draws from them, and `labeled_groups` from the labeled examples.
+    fields: the roles of the examples' columns. listed: with `chooses_size`, the indices of the longest list of demos.
     """
 
     base: State = field(default_factory=dict)
@@ -85,6 +87,12 @@ class Space:
     has_typed_demos: bool = False  # see `typed_demos`
     solved: Mapping[int, Mapping[str, Any]] = field(default_factory=dict)
     labeled_groups: DemoGroups | None = None
+    fields: DemoFields = field(default_factory=DemoFields)
+    listed: Sequence[int] = ()
+
+    def demo(self, index: int) -> dict[str, Any]:
+        """Return one of `demos` as a state holds it, without the columns that only the metric reads."""
+        return self.fields.as_demo(self.demos[index])
 
     @property
     def rules(self) -> SearchRules:
@@ -136,6 +144,7 @@ class Trial(msgspec.Struct, frozen=True, kw_only=True):
     real score if the metric has negative ones.
     scores: by index into `Space.examples`. feedback: the metric's feedback or the error, for the worst examples.
     cost_usd: the model cost of its examples. spent_usd: that of the whole run when it ended. None if unknown.
+    judge_usd: the part of `cost_usd` that the metric has spent.
     meets_target: it was not dropped, and reached `Space.target`.
     """
 
@@ -155,6 +164,7 @@ class Trial(msgspec.Struct, frozen=True, kw_only=True):
     meets_target: bool = False
     failed_indexes: list[int] = []
     sources: list[int] = []
+    judge_usd: float = 0.0
 
     @property
     def solved(self) -> dict[int, dict[str, Any]]:
@@ -173,9 +183,9 @@ class Trial(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def usd_per_1000(self) -> float | None:
-        """The model cost of 1,000 program runs; None if unknown."""
+        """The model cost of 1,000 program runs, without a judge's; None if unknown."""
         succeeded = self.examples - self.failed
-        return None if self.cost_usd is None or not succeeded else 1000 * self.cost_usd / succeeded
+        return None if self.cost_usd is None or not succeeded else 1000 * (self.cost_usd - self.judge_usd) / succeeded
 
     @property
     def rank(self) -> tuple[bool, float, int]:

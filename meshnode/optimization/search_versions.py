@@ -1,4 +1,4 @@
-"""The rules of each version of the search.
+"""The rules of each version of the searches: optimizations, and since version 6 demo selections.
 
 Resuming replays the strategy, so a stored run must be searched by the rules that it started with. To change what a
 search proposes or how it scores, add a rule and a version here.
@@ -27,6 +27,9 @@ class SearchRules(NamedTuple):
     skips_ignored: bool = False  # tries no labeled demos that the program would leave out of its prompts
     teaches_steps: bool = False  # a teacher's run gives each predictor of a DSPy program its own demo
     types_demos: bool = False  # see `typed_demos`
+    follows_labels: bool = False  # see `demo_fields`, `demo_labels` and `demo_list`
+    groups_copies: bool = False  # see `near_copies`
+    protects_runs: bool = False  # see `teacher_demos`
 
 
 RULES = {1: SearchRules()}
@@ -35,6 +38,7 @@ RULES[3] = RULES[2]._replace(splits_by_inputs=True, any_scale=True, finalists=FI
 RULES[4] = RULES[3]._replace(races_kinds=True)
 RULES[5] = RULES[4]._replace(samples=True, skips_ignored=True)
 RULES[6] = RULES[5]._replace(teaches_steps=True, types_demos=True)
+RULES[7] = RULES[6]._replace(follows_labels=True, groups_copies=True, protects_runs=True)
 
 
 def rules_of(version: int) -> SearchRules:

@@ -90,7 +90,10 @@ async def check_candidates(mesh: Mesh, program: str, space: Space, request: RunR
     """Raise InvalidInput if no candidate would take effect. Builds the program, but never runs it."""
     await _require_applicable(mesh, program, space, request)
     predictors = await predictors_of(mesh, program, request.tags) if space.shown and not space.teaches_first else None
-    if predictors is not None and (why := _why_demos_are_ignored(predictors, space, has_teacher=has_teacher)):
+    if predictors is None:
+        return
+    why = _why_demos_are_ignored(predictors, space, has_teacher=has_teacher) if predictors else no_predictors(program)
+    if why:
         if space.axes == ("demos",):
             raise InvalidInput(why)
         warn(why)
@@ -113,6 +116,14 @@ def takes_no_state(program: str) -> InvalidInput:
     return InvalidInput(
         f"program {program!r} takes no state, so there is nowhere to put demos or instructions: give "
         "it an argument `state` or a method load_state(state), or vary shared variables that it reads"
+    )
+
+
+def no_predictors(program: str) -> str:
+    """Explain why a DSPy program cannot get demos."""
+    return (
+        f"program {program!r} has no predictor that could show demos; create each dspy.Predict in `__init__`, as an "
+        "attribute of the module, instead of in `forward` or outside the module"
     )
 
 
@@ -167,7 +178,7 @@ def _why_demos_are_ignored(predictors: Sequence[Predictor], space: Space, *, has
     fields = {name for demo in space.demos for name in demo}
     if shows_demos(predictors, fields, has_teacher=has_teacher):
         return None
-    wanted = "; ".join(f"{', '.join(one.inputs)} -> {', '.join(one.outputs)}" for one in predictors) or "there is none"
+    wanted = "; ".join(f"{', '.join(one.inputs)} -> {', '.join(one.outputs)}" for one in predictors)
     return (
         f"no demo would reach the model: the examples have {', '.join(sorted(map(str, fields)))}, but a demo needs an "
         f"input and an output of a predictor ({wanted}); rename columns with --map FIELD=COLUMN"

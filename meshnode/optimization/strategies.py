@@ -121,7 +121,7 @@ class Bootstrap:
         count = len(space.demos)
         indices = self._rng.sample(range(count), count) if space.groups is None else space.groups.by_rank()
         shown = min(space.shown, len(indices) // 2)
-        state = {**space.base, "demos": [dict(space.demos[index]) for index in indices[:shown]]}
+        state = {**space.base, "demos": [space.demo(index) for index in indices[:shown]]}
         if self._scored:  # the strongest model teaches the others
             state[MODEL] = max(self._scored, key=lambda trial: trial.mean).candidate.state[MODEL]
         return Candidate(state, note="teacher", collect=tuple(indices[shown : shown + self._collect]))

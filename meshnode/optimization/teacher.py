@@ -70,7 +70,7 @@ def teacher_for(space: Space, indexes: Sequence[int], model: str | None = None) 
     """Return the candidate that collects demos from these examples. It sees the first ones as labeled demos."""
     state = dict(space.base)
     if space.shows_labeled:
-        state["demos"] = [dict(space.demos[index]) for index in indexes[: space.shown]]
+        state["demos"] = [space.demo(index) for index in indexes[: space.shown]]
     if model is not None:
         state[MODEL] = model
     return Candidate(state, note="teacher", collect=tuple(indexes))

@@ -30,11 +30,14 @@ from meshnode.mesh import Mesh
 from meshnode.optimization.demo_kinds import fitting
 from meshnode.optimization.demos.round_spec import BOOTSTRAPPED
 from meshnode.optimization.demos.teacher_runs import teacher_keys, teacher_metric
+from meshnode.optimization.held_out import Example
+from meshnode.optimization.in_process import LABELED_STEPS
 from meshnode.optimization.request import OptimizationRequest
 from meshnode.optimization.results import merge_failures
 from meshnode.optimization.sampling import JobBudget, bootstrap_factor
 from meshnode.optimization.score_scale import demo_threshold, real_scores
 from meshnode.optimization.search_space import Candidate, Space, State, Trial
+from meshnode.optimization.teacher_demos import contradicts, is_perfect, with_labels
 from meshnode.programs.nearest_demos import fixed_demos
 from meshnode.programs.state_validation import MODEL, split_model
 
@@ -262,6 +265,7 @@ class TrialRunner:
             scores={} if candidate.collect else {row.index: row.score for row in rows},
             feedback={} if candidate.collect else {row.index: _feedback(row)[:FEEDBACK_CHARACTERS] for row in worst},
             cost_usd=round(math.fsum(costs), 9) if costs else None,
+            judge_usd=round(math.fsum(evaluation.judge_costs.get(row.index, 0.0) for row in rows), 9),
             spent_usd=None if self.spent is None else self.spent.usd,
             failed_indexes=[row.index for row in rows if row.error is not None and marks_failures],
         )
@@ -270,30 +274,46 @@ class TrialRunner:
         self, examples: Sequence[Mapping[str, Any]], rows: Sequence[Row], earlier: Iterable[Trial]
     ) -> dict[int, dict[str, Any]]:
         """Return the demos of a teacher's successful runs, by row."""
+        scores = [row.score for row in rows if row.error is None]
         if (threshold := self._request.threshold) is None:
-            scores = [row.score for row in rows if row.error is None]
             if self._space.traced and set(scores) <= {0, 1}:  # given a trace, a DSPy metric of any scale may be a bool
                 earlier = ()
             threshold = demo_threshold(scores, real_scores(earlier)) if self._rules.any_scale else 1.0
-        demos = {
-            row.index: plain(self._demo(examples[row.index], row.prediction))
+        successes = [
+            row
             for row in rows
             if row.error is None and row.score >= threshold and isinstance(row.prediction, Mapping)
             if row.prediction.get(BOOTSTRAPPED, True)  # None if it called no predictor
-        }
+        ]
+        is_protected = self._rules.protects_runs and self._request.threshold is None
+        demos = {}
+        for row in successes:
+            may_differ = not is_protected or is_perfect(row.score, scores)
+            if (demo := self._demo(examples[row.index], row.prediction, may_differ=may_differ)) is not None:
+                demos[row.index] = plain(demo)
         if not demos:
             lacking = ", and steps without labels get none" if self._space.teaches_first else ""
-            warn(f"none of the teacher's predictions scored {threshold:g}, so all demos are labeled examples{lacking}")
+            how = "was fully right" if successes else f"scored {threshold:g}"
+            warn(f"none of the teacher's predictions {how}, so all demos are labeled examples{lacking}")
         if self._space.traced and (stored := fitting(list(demos.values()), MAX_COLLECTED_BYTES)):
             return {index: demo for index, demo in demos.items() if demo in stored}
         return demos
 
-    def _demo(self, example: Mapping[str, Any], response: Mapping[str, Any]) -> Mapping[str, Any]:
-        """Return a run's demo, which is flat unless the program has several predictors."""
+    def _demo(self, example: Example, response: Mapping[str, Any], *, may_differ: bool) -> Mapping[str, Any] | None:
+        """Return a run's demo, which is flat unless the program has several predictors; see `teacher_demos`."""
+        fields = self._space.fields
+        labeled = fields.as_demo(example)
+        if self._request.in_process is not None and not may_differ:
+            steps = self._request.in_process.steps_of(response)
+            if (corrected := with_labels(steps, example, fields)) is None:
+                return None
+            return {**labeled, **response, LABELED_STEPS: [name for name in steps if corrected[name] != steps[name]]}
         if BOOTSTRAPPED not in response:
-            return {**example, **response}
-        parts: Mapping[str, Any] = response[BOOTSTRAPPED]
-        return parts if len(self._space.traced) > 1 else {**example, **next(iter(parts.values()))}
+            return {**labeled, **response} if may_differ or not contradicts(response, example, fields.outputs) else None
+        parts = response[BOOTSTRAPPED] if may_differ else with_labels(response[BOOTSTRAPPED], example, fields)
+        if parts is None or len(self._space.traced) > 1:
+            return parts
+        return {**labeled, **next(iter(parts.values()))}
 
     def _changed(self, evaluation: BatchedEvaluation) -> None:
         totals = [self.spent, *(batch.spent for batch in evaluation.running.values())]  # each is that of the whole run

@@ -18,7 +18,7 @@ class Predictor(msgspec.Struct, frozen=True, omit_defaults=True):
     """A step of an adapted program that calls a model.
 
     model: its name; empty if unknown. prompt_characters: the length of its instructions and field descriptions.
-    has_types: a field has another type than text.
+    has_types: a field has another type than text. choices: the values of each output that allows only some, as text.
     """
 
     name: str
@@ -27,6 +27,7 @@ class Predictor(msgspec.Struct, frozen=True, omit_defaults=True):
     model: str
     prompt_characters: int
     has_types: bool = False
+    choices: dict[str, list[str]] = {}
 
 
 class ProgramAdapter(Protocol):

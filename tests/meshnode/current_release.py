@@ -21,8 +21,8 @@ TRAITS: dict[str, Any] = {
 }
 
 
-def inspection_reply(task: Any, node: str) -> TaskReply | None:
-    """Describe a plain function, as a worker does without running it. Returns None unless the task asks for that."""
+def inspection_reply(task: Any, node: str, **known: Any) -> TaskReply | None:
+    """Describe a program, by default a plain function, as a worker does. Returns None unless the task asks for that."""
     is_inspection = isinstance(task, RunTask) and task.options is not None and task.options.finds_budget_gaps
     described = {"gaps": []} | dict.fromkeys(("instructions", "predictors", "inputs", "demos", "reflection_prompt"))
-    return TaskReply(pack(described), None, None, 0.0, node) if is_inspection else None
+    return TaskReply(pack(described | known), None, None, 0.0, node) if is_inspection else None

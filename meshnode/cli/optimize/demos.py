@@ -93,7 +93,6 @@ def select(
     from meshnode.cli.common.output_files import check_outputs
     from meshnode.cli.evaluate.clients import program_client
     from meshnode.evaluation.table_export import plain
-    from meshnode.optimization.demos.label_coverage import uncovered_labels
     from meshnode.optimization.demos.request import sampled, selection_request
     from meshnode.optimization.demos.result import ALL_ZERO
 
@@ -116,10 +115,10 @@ def select(
         print_status(
             f"the data is large, so the selection uses a random {len(train):,} of its {len(examples):,} examples"
         )
-    print_warning(uncovered_labels(train, options["k"]))  # the run finds this too, but a dry run needs it
     if estimate := _estimate(program, len(train), options, node):
         _print_estimate(estimate, options.get("tolerate"))
     if dry_run:
+        _warn_of_labels(train, metric, options["k"])
         if not estimate:
             hint = did_you_mean(program, (one["name"] for one in get(node, "/programs")), end=" ")
             raise UnknownMethod(f"no node can run {program!r}; {hint}see `meshnode programs`")
@@ -202,6 +201,17 @@ def _wait(status: dict[str, Any], node: MeshConnection, as_json: bool) -> dict[s
         post(node, f"/detached-runs/{status['run']}/pause")
         print_status(f"paused; continue with `meshnode runs resume {status['run']}`")
         raise
+
+
+def _warn_of_labels(examples: list[Any], metric: str, k: Any) -> None:
+    """Give a dry run the warnings of a real one, as far as the metric or a column's name shows the labels."""
+    from meshnode.optimization.demo_fields import DemoFields, named_labels
+    from meshnode.optimization.demo_labels import DemoLabels, blank_labels
+    from meshnode.optimization.demos.label_coverage import uncovered_labels
+
+    fields = DemoFields(outputs=sorted(named_labels({name for one in examples for name in one}, metric)))
+    print_warning(uncovered_labels(DemoLabels(examples, fields), k))
+    print_warning(blank_labels(examples, fields))
 
 
 def _estimate(program: str, examples: int, options: dict[str, Any], node: MeshConnection) -> dict[str, int]:

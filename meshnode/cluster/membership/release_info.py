@@ -17,8 +17,8 @@ from meshnode.mesh import VoterMode
 
 TAG = "meshnode.release"
 PROGRAMS_TAG = "meshnode.programs"  # see `program_lists`
-#: Raise this for a new capability, instead of adding a trait. 1: release 0.5. 2: the release after it.
-PROTOCOL_LEVEL = 3
+#: Raise this for a new capability, instead of adding a trait. 1: release 0.5. 2: 0.6. 3: 0.8. 4: the one after it.
+PROTOCOL_LEVEL = 4
 _UNTAGGED_RELEASE = "0.1.0"  # the release that sends no tag
 _MAX_TAG_LENGTH = 64
 _DIGEST_LENGTH = 6

@@ -78,6 +78,12 @@ def is_built_in(name: str) -> bool:
     return name.partition("@")[0] in METRICS and ":" not in name
 
 
+def compared_field(name: str) -> str | None:
+    """Return the field in a metric's name, such as "exact@intent", or None."""
+    parts = _ON_FIELD.fullmatch(name)
+    return None if parts is None else parts["field"]
+
+
 @lru_cache(maxsize=64)
 def _on_field(name: str, field: str) -> Metric:
     """Return a built-in metric that compares `field`. Raises UnknownMethod."""

@@ -7,7 +7,8 @@ from collections.abc import Collection, Mapping, Sequence
 from datetime import date, time
 from enum import Enum
 from numbers import Number
-from typing import Any, NamedTuple
+from types import NoneType
+from typing import Any, Literal, NamedTuple, get_args, get_origin
 from uuid import UUID
 
 from meshnode.core.text.cell_values import parse_cell
@@ -31,6 +32,21 @@ def output_types(signatures: Sequence[Any]) -> dict[str, Any]:
         for name, field in signature.output_fields.items():
             found.setdefault(name, []).append(field.annotation)
     return {name: kinds[0] for name, kinds in found.items() if all(kind == kinds[0] for kind in kinds)}
+
+
+def choices_of(signature: Any) -> dict[str, list[str]]:
+    """Return the spellings of each output that is a `Literal` or an enum, or a list of one."""
+    found = {name: _choices(field.annotation) for name, field in signature.output_fields.items()}
+    return {name: values for name, values in found.items() if values}
+
+
+def _choices(kind: Any) -> list[str]:
+    if get_origin(kind) is Literal:
+        return list(map(str, get_args(kind)))
+    if isinstance(kind, type) and issubclass(kind, Enum):
+        return [str(spelling) for member in kind for spelling in (member, member.name, member.value)]
+    parts = [_choices(one) for one in get_args(kind) if one is not NoneType]
+    return [value for part in parts for value in part] if all(parts) else []
 
 
 def check_labels(written: Mapping[str, Any], kinds: Mapping[str, Any], predicted: Mapping[str, Any]) -> CheckedLabels:

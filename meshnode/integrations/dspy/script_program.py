@@ -33,6 +33,7 @@ from meshnode.evaluation.metrics.results import measure
 from meshnode.evaluation.results import Spent
 from meshnode.evaluation.scheduler.messages import RunTask, TaskError, TaskReply
 from meshnode.integrations.dspy.demos import demos_of, steps_of
+from meshnode.integrations.dspy.label_types import choices_of
 from meshnode.integrations.dspy.nearest import WithNearestDemos
 from meshnode.integrations.dspy.recording import MetricsUsageTracker
 from meshnode.integrations.dspy.structure import named_predictors
@@ -42,9 +43,11 @@ from meshnode.integrations.dspy_patches.requests import OBSERVER_SETTING
 from meshnode.models.limits.prices import cost_of
 from meshnode.optimization.demo_kinds import LARGER
 from meshnode.optimization.demos.round_spec import BOOTSTRAP
+from meshnode.optimization.in_process import LABELED_STEPS
 from meshnode.optimization.reflective import WIDTH
 from meshnode.optimization.reflective.reflection_tasks import CUT_OFF, Reflection
 from meshnode.optimization.search_space import State, digest
+from meshnode.optimization.teacher_demos import Steps, labeled_step
 from meshnode.programs.adapters import Predictor
 from meshnode.programs.nearest_demos import fixed_demos, retrieval_in
 from meshnode.programs.state_validation import MODEL
@@ -78,10 +81,7 @@ class ScriptProgram:
         self.slots = slots
         self.inputs: list[str] = []
         self.demos = [_as_row(demo) for one in named_predictors(student).values() for demo in one.demos]
-        self.predictors = [
-            Predictor(name, list(one.signature.input_fields), list(one.signature.output_fields), "", 0)
-            for name, one in student.named_predictors()
-        ]
+        self.predictors = [_described(name, one.signature) for name, one in student.named_predictors()]
         self.unpriced = [name for name, lm in models.items() if cost_of(usage.Use(lm.model, 1)) is None]
         self._student, self._metric, self._models, self._reflection_lm = student, metric, models, reflection_lm
         self._arguments = next((count for count in (2, 3, 5) if _takes(metric, count)), 0)
@@ -127,7 +127,7 @@ class ScriptProgram:
                 predictor.lm = self._models[state[MODEL]]
         if (retrieval := retrieval_in(state)) is None:
             return module
-        examples = [dict(self._examples[row[ROW]]) for row in retrieval.examples]
+        examples = [dict(self._labeled(row)) for row in retrieval.examples]
         return WithNearestDemos(module, replace(retrieval, examples=examples))
 
     def instructions_of(self, state: State) -> dict[str, str]:
@@ -140,6 +140,10 @@ class ScriptProgram:
         return _as_row(self._examples[example[ROW]]), _as_row(made) if isinstance(made, dspy.Example) else _as_json(
             made
         )
+
+    def steps_of(self, prediction: Mapping[str, Any]) -> Steps:
+        """Return each predictor's last call in the run that a trace key stands for, as rows."""
+        return {name: _as_row(step) for name, step in demos_of(self._runs[prediction[TRACE]]["steps"]).items()}
 
     def spent(self) -> Spent | None:
         """Return the usage of the program, the metric and the reflections so far, at list prices."""
@@ -275,9 +279,20 @@ class ScriptProgram:
     def _demo(self, demo: Mapping[str, Any], predictor: str) -> Any:
         """Return a labeled example, or a teacher's last call of this predictor, if it made one."""
         if TRACE not in demo:
-            return self._examples[demo[ROW]]
+            return self._labeled(demo)
         fields = demos_of(self._runs[demo[TRACE]]["steps"]).get(predictor)
-        return None if fields is None else dspy.Example({"augmented": True, **fields})
+        if fields is None:
+            return None
+        if predictor in demo.get(LABELED_STEPS, ()):
+            outputs = next(one.outputs for one in self.predictors if one.name == predictor)
+            fields = labeled_step(fields, dict(self._examples[demo[ROW]]), outputs)
+        return dspy.Example({"augmented": True, **fields})
+
+    def _labeled(self, row: Mapping[str, Any]) -> Any:
+        """Return the example of a row, with only the fields that the row still has."""
+        example = self._examples[row[ROW]]
+        unread = [name for name in dict(example) if name not in row]
+        return example.without(*unread) if unread else example
 
     def _reflect(self, task: RunTask, tally: usage.Tally) -> TaskReply:
         wanted = unpack(task.example)
@@ -318,6 +333,10 @@ class _Batch:
 
     def __init__(self, trajectories: Sequence[Mapping[str, Any]]) -> None:
         self.trajectories = trajectories
+
+
+def _described(name: str, signature: Any) -> Predictor:
+    return Predictor(name, [*signature.input_fields], [*signature.output_fields], "", 0, choices=choices_of(signature))
 
 
 def _state_of(state: bytes | None, model: str) -> dict[str, Any]:

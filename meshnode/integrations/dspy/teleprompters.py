@@ -28,10 +28,11 @@ from meshnode.integrations.dspy.wide_gepa import MeshGEPA
 from meshnode.jobs.sizes import job_sizes
 from meshnode.optimization import held_out
 from meshnode.optimization.data_split import find_inputs
+from meshnode.optimization.division import unseen_part
 from meshnode.optimization.in_process import lone_mesh
 from meshnode.optimization.optimizer import run_optimization
 from meshnode.optimization.reflective import width_for_threads
-from meshnode.optimization.request import InProcessRequest, optimization_request, unseen_part
+from meshnode.optimization.request import InProcessRequest, optimization_request
 from meshnode.optimization.results import OptimizationResult, summary
 from meshnode.programs.state_validation import MODEL
 from meshnode.programs.tasks.run_context import run_context
@@ -203,14 +204,15 @@ class GEPA(MeshGEPA):
             given = base.rows(examples, "testset")
             used = base.rows([*options["trainset"], *(options.get("valset") or ())], "trainset")
             inputs = find_inputs(given, base.inputs, {"demos": base.demos})
-            test = unseen_part(given, [*used, *(one for one in given if inputs.key(one) in inputs.seen)], inputs.key)
+            inputs = inputs.with_copies([*given, *used])
+            test = unseen_part(given, [*used, *(one for one in given if inputs.key(one) in inputs.seen)], inputs)
             best = super().compile(student, **options)
             before = after = _wait_for(_rows_of(base, test))
         if best.dump_state() != student.dump_state():
             with closing(ScriptProgram(best, self.metric_fn, threads)) as tuned:
                 tuned.rows(examples, "testset")  # they get the same numbers
                 after = _wait_for(_rows_of(tuned, test))
-        found = held_out.measure(test, before, after, inputs.key)
+        found = held_out.measure(test, before, after, inputs.group)
         if is_worse := held_out.is_worse(found):
             details, best = getattr(best, "detailed_results", None), student.deepcopy()
             if details is not None:

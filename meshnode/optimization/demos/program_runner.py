@@ -41,8 +41,10 @@ from meshnode.optimization.demos.size_search import SizeSearch
 from meshnode.optimization.demos.teacher_runs import teacher_keys, teacher_score
 from meshnode.optimization.demos.trace import LABELED, trace_of
 from meshnode.optimization.demos.tried_sizes import tried_size
+from meshnode.optimization.held_out import Example
 from meshnode.optimization.no_signal import no_signal_error
 from meshnode.optimization.score_scale import demo_threshold
+from meshnode.optimization.teacher_demos import contradicts, is_perfect, with_labels
 from meshnode.programs.dspy_state import AUGMENTED, BARE, CODED
 from meshnode.programs.tasks.result import TaskError
 
@@ -56,9 +58,12 @@ Scorer: TypeAlias = Callable[[Sequence[Run], Callable[[Run, Outcome], None], Cal
 
 
 class _Attempt(NamedTuple):
+    """A teacher's run. outputs: the prediction, or for a DSPy program each predictor's last call."""
+
     score: float
-    demo: Mapping[str, Any]
+    outputs: Mapping[str, Any]
     steps: Sequence[Mapping[str, Any]]
+    is_dspys: bool = False
 
 
 class CandidateRunner:
@@ -112,19 +117,39 @@ class CandidateRunner:
 
         helpers: the nodes that make the runs instead of this one.
         """
-        examples = [self.data.sources[index] for index in indices]
+        examples = [self.data.whole_sources[index] for index in indices]
         attempts = await self._attempts(examples, until, helpers)
-        scores, threshold = [one.score for one in attempts if one is not None], self._task.threshold
-        if threshold == THRESHOLD and not all(0 <= score <= 1 for score in scores):
-            threshold = demo_threshold(scores, ())  # the default presumes scores from 0 to 1
+        scores = [one.score for one in attempts if one is not None]
+        threshold = self._threshold(scores)
         encode, limit = (encode_demo, MAX_LARGE_DEMO_BYTES) if self._task.is_upgraded else (demo_json, MAX_DEMO_BYTES)
         found = []
         for example, run in zip(examples, attempts, strict=True):
-            forms = [(encode(example), LABELED)]
-            if run is not None and (bool(run.score) if threshold is None else run.score >= threshold):
-                forms.insert(0, (encode(run.demo), trace_of(run.steps)))
+            forms = [(encode(self.data.fields.as_demo(example)), LABELED)]
+            is_good = run is not None and (bool(run.score) if threshold is None else run.score >= threshold)
+            if run is not None and is_good and (demo := self._demo_of(run, example, scores)) is not None:
+                forms.insert(0, (encode(demo), trace_of(run.steps)))
             found += [pair for pair in forms if demo_error(pair[0], limit) is None][:1]
         return list(dict.fromkeys(found))
+
+    def _threshold(self, scores: Sequence[float]) -> float | None:
+        """Return the score from which one of these runs is a success; None for any but 0."""
+        task = self._task
+        if task.threshold != THRESHOLD or task.has_threshold:
+            return task.threshold
+        if task.rules.protects_runs or not all(0 <= score <= 1 for score in scores):
+            return demo_threshold(scores, ())
+        return THRESHOLD
+
+    def _demo_of(self, run: _Attempt, example: Example, scores: Sequence[float]) -> Mapping[str, Any] | None:
+        """Return the demo of a successful run, or None if the example must stay as it is."""
+        fields = self.data.fields
+        may_differ = self._task.has_threshold or not self._task.rules.protects_runs or is_perfect(run.score, scores)
+        if not run.is_dspys:
+            if may_differ or not contradicts(run.outputs, example, fields.outputs):
+                return {**run.outputs, **fields.as_demo(example)}
+            return None
+        steps = run.outputs if may_differ else with_labels(run.outputs, example, fields)
+        return None if steps is None else self._as_proposed(steps)
 
     def search(self, merged: Sequence[Merged], weights: Weights, nodes: int = 1, liars: int = 0) -> Search:
         """Return the search among the candidates of so many nodes. CPU-bound. Raises InvalidInput without any."""
@@ -235,7 +260,7 @@ class CandidateRunner:
         if first is not None and BOOTSTRAPPED in first.prediction:
             made: list[Any] = [row.prediction if row else {} for row in await run(examples, teacher, NO_METRIC)]
             return [
-                _Attempt(teacher_score(one), self._as_proposed(one[BOOTSTRAPPED]), one.get(TRACED, ()))
+                _Attempt(teacher_score(one), one[BOOTSTRAPPED], one.get(TRACED, ()), is_dspys=True)
                 if one.get(BOOTSTRAPPED)
                 else None
                 for one in made
@@ -268,7 +293,7 @@ def _plain_attempt(example: Mapping[str, Any], row: Row | None) -> _Attempt | No
     if row is None:
         return None
     step = {"inputs": example, "outputs": row.prediction, "score": row.score}
-    return _Attempt(row.score, {**row.prediction, **example}, [step])
+    return _Attempt(row.score, row.prediction, [step])
 
 
 def _outcome(row: Row) -> Outcome:

@@ -9,6 +9,7 @@ from itertools import islice
 from typing import Annotated, Any, TypedDict
 
 import msgspec
+from msgspec import UNSET, UnsetType
 
 from consensus.selection.agreement import Rules
 from consensus.selection.choice import Weights
@@ -36,7 +37,10 @@ from meshnode.evaluation.request import PreparedRun, RunRequest, normalized, run
 from meshnode.evaluation.state_loading import state_as_object
 from meshnode.mesh import Mesh
 from meshnode.optimization import ladder
+from meshnode.optimization.base_state import stored_settings
 from meshnode.optimization.data_split import find_inputs
+from meshnode.optimization.demo_fields import find_fields
+from meshnode.optimization.demo_labels import DemoLabels, blank_labels
 from meshnode.optimization.demos.estimate import TEST_SHARE
 from meshnode.optimization.demos.label_coverage import uncovered_labels
 from meshnode.optimization.demos.progress import RoundProgress
@@ -44,16 +48,21 @@ from meshnode.optimization.demos.provenance import demo_json
 from meshnode.optimization.demos.round_data import can_be_demo
 from meshnode.optimization.demos.round_spec import (
     DEFAULT_K,
+    FIRST_VERSION,
     MAX_DATA_BYTES,
     MAX_DEADLINE_S,
     MAX_EXAMPLE_BYTES,
     RUNS,
-    THRESHOLD,
     DemoCount,
     Tolerance,
 )
+from meshnode.optimization.history import VERSION
 from meshnode.optimization.options import DEMO_COUNT
 from meshnode.optimization.request import INPUTS, examples_digest
+from meshnode.optimization.run_version import version_of_job, version_of_nodes, warn_of_earlier_rules
+from meshnode.optimization.search_space import SEARCH_VERSION
+from meshnode.optimization.search_versions import rules_of
+from meshnode.optimization.state_precheck import no_predictors
 from meshnode.programs.adapters import Predictor
 from meshnode.programs.state_validation import split_model
 from meshnode.storage.runs import NAME, Runs
@@ -125,7 +134,7 @@ class SelectionRequest(RunRequest, frozen=True, kw_only=True):
     metric: str = "exact"
     weights: Weights | None = None
     deadline_s: float | None = None
-    threshold: float | None = THRESHOLD
+    threshold: float | UnsetType | None = UNSET
     state: bytes = b""
     labelled: int = 16
     max_runs: int = RUNS
@@ -144,6 +153,7 @@ class SelectionRequest(RunRequest, frozen=True, kw_only=True):
 def selection_request(program: str, options: Mapping[str, Any]) -> SelectionRequest:
     """Validate the arguments of `Demos.select`. Raises InvalidInput."""
     check_program_and_metric(program, "")
+    options = {name: value for name, value in options.items() if value is not UNSET}
     fields = validated("select", _AllOptions, options, budget_means="budget_usd")
     if fields.get("k", ladder.AUTO) != ladder.AUTO:
         fields["k"] = int(fields["k"])  # it may be NumPy's
@@ -178,6 +188,8 @@ async def describe_program(mesh: Mesh, program: str, request: SelectionRequest) 
         async with asyncio.timeout(INSPECTION_PART * (request.deadline_s or MAX_DEADLINE_S)):
             found = await inspect_program(mesh, program, request.tags, split_model(request.state or None)[0])
     known = {name: value for one in found for name, value in one.items() if value}
+    if not known.get("predictors") and any(one.get("predictors") == [] for one in found):
+        known["predictors"] = []
     gaps = sorted({gap for one in found for gap in one.get("gaps", ())})
     return msgspec.convert(known | {"gaps": gaps, "is_known": any(found)}, Description)
 
@@ -192,24 +204,42 @@ async def prepare(
     """Find out which fields the program takes, and return the run's settings. Raises InvalidInput."""
     if not examples:
         raise InvalidInput("the training set is empty; give at least one example")
-    needed = min(len(examples), request.k if isinstance(request.k, int) else 1)
-    if len(list(islice(filter(can_be_demo, examples), needed))) < needed:
-        limit = f"{MAX_EXAMPLE_BYTES >> 10} KiB"
-        raise InvalidInput(f"too few examples are small enough to be demos; shorten them to at most {limit} as JSON")
+    version = await _version_for(mesh, request)
     identity = run_settings(request.metric, request.state or None)
     identity |= {name: getattr(request, name) for name in ("k", "seed", "test_share")}
     identity["train"] = examples_digest(examples)
+    if version > FIRST_VERSION:  # an earlier release would test on other examples; the suffix makes it refuse the run
+        identity["train"] += f" v{version}"
     described = described or await describe_program(mesh, program, request)
+    if described.predictors == ():
+        raise InvalidInput(no_predictors(program))
     names = set(described.inputs or ()).union(*(one.inputs + one.outputs for one in described.predictors or ()))
     fields = {name for one in examples for name in one}
     columns = {column: name for name in sorted(names - fields) if (column := other_case(name, fields - names))}
-    inputs = find_inputs(renamed(examples, columns), described.inputs, None)
+    examples = renamed(examples, columns)
+    inputs = find_inputs(examples, described.inputs, None)
+    roles = await asyncio.to_thread(find_fields, examples, inputs.names, described.predictors or (), request.metric)
+    demos = map(roles.as_demo, examples) if rules_of(version).follows_labels else examples
+    needed = min(len(examples), request.k if isinstance(request.k, int) else 1)
+    if len(list(islice(filter(can_be_demo, demos), needed))) < needed:
+        limit = f"{MAX_EXAMPLE_BYTES >> 10} KiB"
+        raise InvalidInput(f"too few examples are small enough to be demos; shorten them to at most {limit} as JSON")
     for gap in described.gaps if needs_budget_check(request.budget_usd) else ():
         warn(f"the budget cannot cover {gap}")
     if request.run is None:
-        warn(uncovered_labels(examples, request.k))
-    details = {NAME: request.name, INPUTS: list(inputs.names), COLUMNS: columns or None}
+        labels = await asyncio.to_thread(DemoLabels, examples, roles)
+        warn(uncovered_labels(labels, request.k), blank_labels(examples, roles))
+        warn_of_earlier_rules(version)
+    details = {NAME: request.name, INPUTS: list(inputs.names), COLUMNS: columns or None, VERSION: version}
     return PreparedRun(KIND, program, identity, details)
+
+
+async def _version_for(mesh: Mesh, request: SelectionRequest) -> int:
+    """Return the search version of a resumed selection, or else the newest that all nodes know."""
+    if isinstance(request.run, str):
+        stored = await stored_settings(request.run, request.runs)
+        return int(stored.get(VERSION, FIRST_VERSION))
+    return await version_of_job(max(FIRST_VERSION, version_of_nodes(mesh, SEARCH_VERSION)), FIRST_VERSION)
 
 
 def renamed(examples: Sequence[Mapping[str, Any]], columns: Mapping[str, str]) -> Sequence[Mapping[str, Any]]:

@@ -30,7 +30,7 @@ class TriedSize(msgspec.Struct, frozen=True, kw_only=True):
 
     score: 100 times the metric's mean on so many `examples`. That of the chosen size is optimistic.
     prompt_tokens: of one call of the program, over all its requests. usd_per_1000: the model cost of 1,000 calls.
-    Both are None if unknown, as they are when a cache has served every run.
+    Both leave out the metric's requests, and are None if unknown, as they are when a cache has served every run.
     failed: the examples on which the program failed. error: why, if it failed on all of them.
     """
 

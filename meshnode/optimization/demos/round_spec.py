@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import Literal, TypeAlias
+from collections.abc import Mapping, Sequence
+from typing import Any, Literal, TypeAlias
 
 import msgspec
 
+from meshnode.optimization.demo_fields import DemoFields, find_fields
+from meshnode.optimization.search_versions import SearchRules, rules_of
 from meshnode.programs.adapters import Predictor
 from meshnode.programs.tasks.run_code import RunCode
 
@@ -17,7 +19,8 @@ Tolerance: TypeAlias = int | Literal["max"] | None
 
 DEFAULT_K = 8
 RUNS = 4096
-THRESHOLD = 0.5
+THRESHOLD = 0.5  # the default up to search version 6
+FIRST_VERSION = 6  # the search version of a selection that stores none
 MAX_SCORED = 1024  # examples on which sets are scored
 MAX_EXAMPLE_BYTES = 128 << 10  # as JSON; a larger one is scored, but never a demo
 MAX_DATA_BYTES = 12 << 20  # as JSON; a selection uses a sample of a larger data set
@@ -56,6 +59,8 @@ class RoundSpec(msgspec.Struct, frozen=True):
     runs_ahead: idle slots may make runs that the search does not want yet.
     affordable: with is_auto, the examples that a budget allows the list and the scoring set together; 0 for all.
     originals: those that the examples have (`dataset.original_of`), by `round_data.example_digest`.
+
+    Releases up to 0.8 do not know these. version: see `search_versions`. has_threshold: the user has set it.
     """
 
     round_id: str
@@ -87,3 +92,16 @@ class RoundSpec(msgspec.Struct, frozen=True):
     runs_ahead: bool = False
     affordable: int = 0
     originals: Mapping[bytes, bytes] = {}
+    version: int = FIRST_VERSION
+    has_threshold: bool = False
+
+    @property
+    def rules(self) -> SearchRules:
+        """The rules of its version."""
+        return rules_of(self.version)
+
+    def fields_of(self, examples: Sequence[Mapping[str, Any]], inputs: Sequence[str]) -> DemoFields:
+        """Return the roles of the examples' columns. In earlier versions, they have none."""
+        if not self.rules.follows_labels:
+            return DemoFields()
+        return find_fields(examples, inputs, self.predictors, self.metric)

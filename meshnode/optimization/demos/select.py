@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any, TypeAlias, Unpack
 
 import msgspec
+from msgspec import UNSET, UnsetType
 
 from consensus.selection.choice import Weights
 from meshnode.core.logs import get_logger
@@ -107,7 +108,7 @@ class Demos:
         metric: str = "exact",
         weights: Weights | None = None,
         deadline_s: float | None = None,
-        threshold: float | None = THRESHOLD,
+        threshold: float | UnsetType | None = UNSET,
         state: Any = None,
         labelled: int = 16,
         runs: int = RUNS,
@@ -124,7 +125,8 @@ class Demos:
         k: "auto" chooses the number too, from 0 to 64, and takes far fewer runs than a fixed one.
         weights: of quality, diversity and cost; None uses the shared variables.
         deadline_s: the time limit; None allows all runs, and waits out outages.
-        threshold: the minimum score for a run to become a demo; None accepts any truthy score.
+        threshold: the minimum score for a run to become a demo; by default one near the best, and with None any but 0.
+        Only with a number can a partly right run replace an example's label.
         state: the program's initial state, as for `evaluate`.
         labelled: the number of labeled examples a DSPy program sees while bootstrapping.
         runs: the maximum number of scoring runs per node; the deadline may allow fewer.
@@ -196,7 +198,7 @@ class Demos:
                     metric=message.metric,
                     weights=message.weights,
                     deadline_s=None if message.derives_deadline else message.deadline_s,
-                    threshold=message.threshold,
+                    threshold=UNSET if message.threshold == THRESHOLD else message.threshold,
                     state=msgspec.json.decode(message.state) if message.state else None,
                     labelled=message.labelled,
                     runs=message.runs,

@@ -114,7 +114,8 @@ async def fitted(
     nodes = min(MAX_VALIDATORS, max(1, offering))
     teacher = teacher_cost(k, request.labelled if spec.predictors else 0) if has_teacher else 0
     tolerate = usable_tolerance(mesh.members(), tolerate)
-    max_demos = len(ladder.longest_list(drawn[: ladder.TOP], lambda one: len(demo_json(one))))
+    as_demo = (await asyncio.to_thread(spec.fields_of, train, spec.inputs)).as_demo
+    max_demos = len(ladder.longest_list(drawn[: ladder.TOP], lambda one: len(demo_json(as_demo(one)))))
 
     def auto_cost(examples: int) -> float:
         return ladder_cost(examples, nodes, liars_for(nodes, tolerate), request.test_share, teacher, max_demos)

@@ -8,17 +8,20 @@ from collections.abc import Iterable, Sequence
 from statistics import fmean, median_low
 
 from meshnode.core.text.redaction import hide_in_text
-from meshnode.evaluation.batched import costs_of
+from meshnode.evaluation.batched import costs_of, judges_of
 from meshnode.evaluation.outages import summarize
 from meshnode.evaluation.results import Row, percent
 from meshnode.optimization.demos.result import TriedSize
+from meshnode.usage import Use
 
 
 def tried_size(demos: int, scores: Sequence[float], failed: int, rows: Sequence[Row]) -> TriedSize:
     """Summarize one sequence, from all its scores and this node's rows of it. Blocks, since it may load the prices."""
-    paid = [row for row in rows if row.uses and row.error is None and not row.cached]
-    tokens = [sum(use.prompt_tokens for use in row.uses) for row in paid]
-    costs = costs_of(dict(enumerate(paid))).values()
+    paid = dict(enumerate(row.uses for row in rows if row.uses and row.error is None and not row.cached))
+    judged = {index: judges_of(uses) for index, uses in paid.items()}
+    tokens = [_prompt_tokens(paid[index]) - _prompt_tokens(judged[index]) for index in paid]
+    judge_costs = costs_of(judged)
+    costs = [usd - judge_costs.get(index, 0.0) for index, usd in costs_of(paid).items()]
     errors = (hide_in_text(summarize(row.error)) for row in rows if row.error is not None)
     return TriedSize(
         demos=demos,
@@ -29,6 +32,10 @@ def tried_size(demos: int, scores: Sequence[float], failed: int, rows: Sequence[
         failed=failed,
         error=next(errors, "") if failed == len(scores) else "",
     )
+
+
+def _prompt_tokens(uses: Sequence[Use]) -> int:
+    return sum(use.prompt_tokens for use in uses)
 
 
 def median_sizes(reports: Iterable[TriedSize]) -> list[TriedSize]:

@@ -185,7 +185,8 @@ class Gepa:
         # The program would copy the answers of its demos.
         shown = fixed_demos(state)
         taught = {index for index, demo in self._space.solved.items() if demo in shown}
-        unseen = [one for index, one in enumerate(self._space.demos) if one not in shown and index not in taught]
+        untaught = [one for index, one in enumerate(self._space.demos) if index not in taught]
+        unseen = [one for one in untaught if one not in shown and self._space.fields.as_demo(one) not in shown]
         train = unseen if len(unseen) >= self._counts["minibatch"] else self._space.demos
         counts = self._counts | {"minibatch": min(self._counts["minibatch"], len(train))}
         if set(real_scores(self._trials)) == {1.0} and self._space.rules.any_scale:

@@ -16,7 +16,7 @@ from meshnode.optimization.optimizer import optimize
 from meshnode.optimization.results import OptimizationResult
 from meshnode.programs.tasks.result import Scores
 from tests.meshnode.evaluation.mesh import MeshStandIn, Node, as_mesh, client
-from tests.simulation.replication.loop import VirtualLoop, run
+from tests.simulation.replication.loop import InlineLoop, run
 
 BASE_SKILL = 50
 
@@ -58,5 +58,5 @@ class Chance:
         async def work() -> None:
             results.append(await self.optimize(skills, size, **options))
 
-        run(VirtualLoop(), work())
+        run(InlineLoop(), work())
         return results[0]

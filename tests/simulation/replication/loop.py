@@ -47,6 +47,15 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         raise AssertionError(f"{func}: threads cannot run in virtual time")
 
 
+class InlineLoop(VirtualLoop):
+    """Runs a thread's work immediately, in no time."""
+
+    def run_in_executor(self, executor: Any, func: Callable[..., Any], *args: Any) -> Any:
+        future = self.create_future()
+        future.set_result(func(*args))
+        return future
+
+
 @patch.object(timer_alignment, "_PHASE_S", 0.0)  # it is random in each process, so a seed would not replay
 def run(loop: VirtualLoop, work: Coroutine[Any, Any, None]) -> None:
     """Like `asyncio.run`; cancel the remaining tasks after completion or livelock. Fail if a callback raised."""

@@ -37,6 +37,7 @@ class InProcessMesh:
         self.state = state
         self.everyone = everyone
         self.handlers: dict[type, Callable] = {}
+        self.described: dict = {}  # see `inspection_reply`
         self.runs = 0
         self.is_silent = False
 
@@ -66,7 +67,7 @@ class InProcessMesh:
         other = self.everyone[peer]
         if type(message) not in other.handlers:
             raise UnknownMethod(message.command)
-        if not other.is_silent and (described := inspection_reply(message, peer)) is not None:
+        if not other.is_silent and (described := inspection_reply(message, peer, **self.described)) is not None:
             return described
         other.runs += isinstance(message, RunTask) and not other.is_silent
         try:

@@ -7,7 +7,9 @@ from consensus.selection.candidates import Candidate, fields_of, merge
 from consensus.selection.choice import Weights, share_of
 from meshnode.core.serialization import pack
 from meshnode.errors import InvalidInput, MeshError
+from meshnode.optimization.demo_fields import DemoFields
 from meshnode.optimization.demo_kinds import MAX_SET_BYTES
+from meshnode.optimization.demo_labels import DemoLabels
 from meshnode.optimization.demos import of_proof
 from meshnode.optimization.demos.estimate import estimated_runs
 from meshnode.optimization.demos.label_coverage import uncovered_labels, untested_labels
@@ -25,6 +27,10 @@ def select(nodes, train, program=knows_shown_labels, **options):
     assert chosen.decided == ("mesh" if nodes > 1 else "local"), chosen.reason
     assert chosen.proof is None or of_proof(chosen.proof).demos == chosen.demos
     return world, chosen
+
+
+def labels_of(examples):
+    return DemoLabels(examples, DemoFields(["text"], ["answer"]))
 
 
 def sizes_of(chosen):
@@ -179,16 +185,17 @@ def test_labels_that_are_too_rare_to_be_scored_are_reported_if_they_get_no_demo(
 
 def test_a_label_whose_only_example_is_held_out_is_reported():
     train = labeled(120, 4)
-    assert "lack 1 of the 5 values" in untested_labels([*train, {"text": "a note", "answer": "rare"}], train, 64)
+    labels = labels_of([*train, {"text": "a note", "answer": "rare"}])
+    assert "lack 1 of the 5 values of 'answer', such as 'rare'" in untested_labels(labels, train[:64])
 
 
 def test_more_labels_than_the_longest_list_are_reported():
-    assert "at least 36 of them get no demo; raise k" in uncovered_labels(labeled(400, 100), "auto")
+    assert "at least 36 of them get no demo; raise k" in uncovered_labels(labels_of(labeled(400, 100)), "auto")
 
 
 @pytest.mark.parametrize(("labels", "k"), [(16, 16), (16, "auto"), (100, 8)])
 def test_covered_labels_and_free_answers_are_not_reported(labels, k):
-    assert uncovered_labels(labeled(160, labels), k) == ""
+    assert uncovered_labels(labels_of(labeled(160, labels)), k) == ""
 
 
 @pytest.mark.parametrize("option", [{"k": "all"}, {"k": 2.5}, {"tolerate": -1}, {"tolerate": "f"}, {"tolerate": True}])

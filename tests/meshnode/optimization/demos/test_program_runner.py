@@ -63,7 +63,8 @@ async def bench(workers: Workers, **options: Any) -> CandidateRunner:
     )
     await runner.prepare(2)
     await runner.check()
-    runner.data.sources, runner.data.scored = EXAMPLES[:6], EXAMPLES[6:]
+    runner.data.sources = runner.data.whole_sources = EXAMPLES[:6]
+    runner.data.scored = EXAMPLES[6:]
     workers.states.clear()
     return runner
 

@@ -13,16 +13,9 @@ from meshnode.evaluation.scheduler.messages import RunTask, TaskError, TaskReply
 from meshnode.optimization.demos import Demos
 from tests.meshnode.optimization.demos.app import color, examples
 from tests.meshnode.optimization.demos.in_process import SLOTS, form, keys_of
-from tests.simulation.replication.loop import VirtualLoop, run
+from tests.simulation.replication.loop import InlineLoop, run
 
 TRAIN = examples(24)
-
-
-class InlineLoop(VirtualLoop):
-    def run_in_executor(self, _executor, func, *args):
-        future = self.create_future()
-        future.set_result(func(*args))
-        return future
 
 
 def labeled(count, labels=16):

@@ -1,0 +1,62 @@
+"""Orders examples so that every prefix resembles the data. Calls no model, and every node finds the same order.
+
+Each label gets one demo, and further turns follow the labels' weights (Sainte-Laguë). Within a label, or over all free
+answers, the next example is the one whose words the list lacks most (kernel herding; Chen, Welling and Smola 2010).
+"""
+
+from __future__ import annotations
+
+import random
+from collections import Counter, defaultdict
+from collections.abc import Iterator, Mapping, Sequence
+from fractions import Fraction
+
+from meshnode.optimization.demo_groups import Vector, word_vectors, words_of
+from meshnode.optimization.demo_labels import DemoLabels
+from meshnode.optimization.held_out import Example
+
+
+def demo_list(examples: Sequence[Example], labels: DemoLabels, count: int) -> list[int]:
+    """Return the indices of up to `count` distinct examples. CPU-bound."""
+    classes = labels.classes(examples, random.Random(0))
+    turns = []
+    for number, one in enumerate(classes):
+        for rank in range(min(count, len(one.members))):
+            is_first = one.is_label and rank == 0
+            turns.append((not is_first, -Fraction(one.weight, 2 * rank + 1), rank, number))
+    numbers = [turn[-1] for turn in sorted(turns)[:count]]
+    vectors = _vectors({index: examples[index] for one in classes for index in one.members}, labels)
+    next_of = {number: _herded(classes[number].members, vectors) for number in set(numbers)}
+    return [next(next_of[number]) for number in numbers]
+
+
+def _vectors(examples: Mapping[int, Example], labels: DemoLabels) -> dict[int, Vector]:
+    """Return vectors in which the inputs and the outputs weigh the same, however long they are."""
+    fields = labels.fields
+    inputs = word_vectors({index: words_of(one, fields.inputs) for index, one in examples.items()})
+    outputs = word_vectors({index: words_of(one, fields.outputs) for index, one in examples.items()})
+    return {
+        index: {**inputs[index], **{f"> {word}": weight for word, weight in outputs[index].items()}}
+        for index in examples
+    }
+
+
+def _herded(members: Sequence[int], vectors: Mapping[int, Vector]) -> Iterator[int]:
+    """Yield the members. Each brings the mean of the yielded vectors closest to the mean of all."""
+    holders = defaultdict(list)
+    total: Counter[str] = Counter()
+    for index in members:
+        total.update(vectors[index])
+        for word, weight in vectors[index].items():
+            holders[word].append((index, weight))
+    like_all = {
+        index: sum(weight * total[word] for word, weight in vectors[index].items()) // len(members) for index in members
+    }
+    like_chosen = dict.fromkeys(members, 0)
+    for turn in range(1, len(members) + 1):
+        *_, best = max((turn * like - like_chosen[index], index) for index, like in like_all.items())
+        yield best
+        del like_all[best]
+        for word, weight in vectors[best].items():
+            for index, other in holders[word]:
+                like_chosen[index] += weight * other
