@@ -15,18 +15,19 @@ import contextlib
 import io
 import json
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from statistics import fmean
 
 import dspy
+from dspy.utils.exceptions import AdapterParseError
 
 from benchmarks.demos import label_app
 from benchmarks.demos.baselines import VALIDATION, K
 from benchmarks.demos.dspy_peers import knn_few_shot
 from benchmarks.demos.plain_prompt import SIGNATURE, PlainPrompt, dspy_examples
-from benchmarks.demos.public_tasks import INSTRUCTIONS, LABELS, MANY_LABELS, Problem, sample
+from benchmarks.demos.public_tasks import INSTRUCTIONS, LABELS, MANY_LABELS, Example, Problem, sample
 from benchmarks.demos.real_model import TIMEOUT_S, ModelServer, cells, means, paired, serving, three_nodes
 from benchmarks.demos.small_model import SmallModel
 from meshnode.core.logs import configure_logs
@@ -40,6 +41,7 @@ TEST = 100
 LABELED_DEMOS = 64
 
 Row = dict[str, float]
+Method = Callable[[Problem], Awaitable[dspy.Predict]]
 
 
 async def no_demos(_problem: Problem) -> dspy.Predict:
@@ -80,23 +82,29 @@ METHODS = {"none": no_demos, "search": random_search, "labeled": labeled_few_sho
 
 
 def accuracy(program: dspy.Predict, problem: Problem) -> float:
+    def score(example: Example) -> float:
+        try:
+            return exact(example, program(text=example["text"]).toDict())
+        except AdapterParseError:
+            return 0.0
+
     with ThreadPoolExecutor(len(problem.test)) as pool:  # so that the server can batch the requests
-        return 100 * fmean(pool.map(lambda one: exact(one, program(text=one["text"]).toDict()), problem.test))
+        return 100 * fmean(pool.map(score, problem.test))
 
 
-async def measure(server: ModelServer, problem: Problem, method: str) -> Row:
+async def measure(server: ModelServer, problem: Problem, name: str, method: Method) -> Row:
     """Return the test score, the calls and prompt tokens of the search, and the prompt tokens of each later call."""
     model = server.model
     server.problem = problem
     model.calls = model.tokens = 0
     with contextlib.redirect_stdout(io.StringIO()), contextlib.redirect_stderr(io.StringIO()):
-        program = await METHODS[method](problem)
+        program = await method(problem)
         async with server.idle:
             row: Row = {"calls": model.calls, "tokens": model.tokens}
         row["score"] = await asyncio.to_thread(accuracy, program, problem)
-    row["demos"] = K if method == "knn" else len(program.demos)
+    row["demos"] = K if name == "knn" else len(program.demos)
     row["served"] = (model.tokens - row["tokens"]) / len(problem.test)
-    print(problem.task, problem.seed, method, json.dumps(row), flush=True)
+    print(problem.task, problem.seed, name, json.dumps(row), flush=True)
     return row
 
 
@@ -123,7 +131,7 @@ async def run(data: Path, tasks: Sequence[str], seeds: Sequence[int], methods: S
     async with serving(server):
         for problem in (one._replace(test=one.test[:test]) for one in problems):
             for method in methods:
-                rows[method][problem.task].append(await measure(server, problem, method))
+                rows[method][problem.task].append(await measure(server, problem, method, METHODS[method]))
     report(rows)
 
 

@@ -52,9 +52,9 @@ class Problem(NamedTuple):
 
 
 def sample(folder: Path, task: str, seed: int, token_of: Callable[[str], int], train: int = TRAIN) -> Problem:
-    """Draw a problem. Its labels differ in their first token, so that one token is a whole answer."""
+    """Draw a problem with up to `train` examples. Its labels differ in their first token, so one token is an answer."""
     rng = random.Random(f"{task}/{seed}")
-    short = {text.strip(): answer for text, answer in _rows(folder, task) if len(text.split()) <= MAX_WORDS}
+    short = {text.strip(): answer for text, answer in read_rows(folder, task) if len(text.split()) <= MAX_WORDS}
     labels: list[str] = []
     label_count = (LABELS | MANY_LABELS).get(task)
     if label_count:
@@ -63,11 +63,13 @@ def sample(folder: Path, task: str, seed: int, token_of: Callable[[str], int], t
         rng.shuffle(frequent)
         labels = sorted([*{token_of(label): label for label in frequent}.values()][:label_count])
         short = {text: label for text, label in short.items() if label in labels}
+    train = min(train, len(short) - TEST)
     drawn = rng.sample([{"text": text, "answer": own} for text, own in short.items()], train + TEST)
     return Problem(task, seed, tuple(labels), drawn[:train], drawn[train:])
 
 
-def _rows(folder: Path, task: str) -> Iterator[tuple[str, str]]:
+def read_rows(folder: Path, task: str) -> Iterator[tuple[str, str]]:
+    """Yield the text and the answer of each example."""
     if task in ("clinc", "clinc40"):
         splits = json.loads((folder / "data_full.json").read_bytes())
         yield from (row for name in ("train", "val", "test") for row in splits[name])

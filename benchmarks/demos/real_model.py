@@ -20,6 +20,7 @@ from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager, closing
 from pathlib import Path
 from statistics import fmean, stdev
+from types import ModuleType
 
 import meshnode
 from benchmarks.demos import baselines, label_app
@@ -68,8 +69,8 @@ async def serving(server: ModelServer) -> AsyncIterator[None]:
 
 
 @asynccontextmanager
-async def three_nodes() -> AsyncIterator[meshnode.Node]:
-    """Run `label_app` on three nodes, and yield the first."""
+async def three_nodes(module: ModuleType = label_app) -> AsyncIterator[meshnode.Node]:
+    """Run a module's app on three nodes, and yield the first."""
     async with AsyncExitStack() as stack:
         folder = stack.enter_context(tempfile.TemporaryDirectory())
         os.environ["MESHNODE_RUNS"] = f"sqlite:///{folder}/runs.db"
@@ -77,7 +78,7 @@ async def three_nodes() -> AsyncIterator[meshnode.Node]:
         for name in "abc":
             seed = [one.ready["gossip"] for one in nodes[:1]]
             config = meshnode.Config(name=name, port=0, http=False, workers=1, seeds=seed, gossip_profile="wan")
-            nodes.append(await stack.enter_async_context(meshnode.Node(config, app=f"{label_app.__name__}:app")))
+            nodes.append(await stack.enter_async_context(meshnode.Node(config, app=f"{module.__name__}:app")))
         await until(lambda: sum(bool(one.slots) for one in nodes[0].members()) == len(nodes), "the workers")
         yield nodes[0]
 

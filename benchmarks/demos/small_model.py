@@ -24,8 +24,9 @@ from benchmarks.demos.public_tasks import Example, Problem
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 BATCH = 32
 CACHED_PREFIXES = 96
+SPARE_TOKENS = 512  # in a cache, which each step of writing would otherwise copy
 MAX_ANSWER_TOKENS = 20
-DRAFT_TOKENS = 4
+MAX_CHAT_TOKENS = 40
 
 Tokens = tuple[int, ...]
 Cache = list[tuple[torch.Tensor, torch.Tensor]]  # the keys and values of each layer
@@ -71,6 +72,7 @@ class Llama:
 
         tree: the continuations that the cache already ends with. It gains the new ones.
         """
+        is_continued = bool(tree)
         known = (cache[0][0].shape[1] if cache else 0) - len(tree)
         steps = dict.fromkeys(branch[: end + 1] for branch in branches for end in range(len(branch)))
         paths = [path for path in steps if path not in tree]
@@ -88,7 +90,8 @@ class Llama:
             rotated = (rotated * cos + rotated.roll(self._width // 2, 2) * sin).to(self._dtype)
             queries, keys = rotated.split([self._heads, self._kv_heads])
             if cache:
-                keys, values = torch.cat([cache[number][0], keys], 1), torch.cat([cache[number][1], values], 1)
+                keys = _appended(cache[number][0], keys, is_own=is_continued)
+                values = _appended(cache[number][1], values, is_own=is_continued)
             extended.append((keys, values))
             mixed = functional.scaled_dot_product_attention(
                 queries[None], keys[None], values[None], visible, enable_gqa=True
@@ -105,6 +108,8 @@ class SmallModel:
 
     calls, tokens: the prompts so far, and their tokens.
     """
+
+    draft_tokens = 4
 
     def __init__(self, answers: Path, name: str = MODEL) -> None:
         self._name = name
@@ -127,13 +132,16 @@ class SmallModel:
         prefix = self._encode(
             f"{problem.instruction}\n\n" + "".join(f"{demo['text']} => {demo['answer']}\n" for demo in demos)
         )
-        prompts = [prefix + self._encode(f"{text} =>") for text in texts]
+        return self._respond(prefix, [f"{text} =>" for text in texts], problem.labels)
+
+    def _respond(self, prefix: Tokens, endings: Sequence[str], labels: Sequence[str]) -> list[str]:
+        prompts = [prefix + self._encode(ending) for ending in endings]
         self.calls += len(prompts)
         self.tokens += sum(map(len, prompts))
         missing = sorted({prompt for prompt in prompts if self._lookup(prompt) is None})
         for start in range(0, len(missing), BATCH):
             batch = missing[start : start + BATCH]
-            for prompt, answer in zip(batch, self._complete(prefix, batch, problem.labels), strict=True):
+            for prompt, answer in zip(batch, self._complete(prefix, batch, labels), strict=True):
                 self._saved.execute("INSERT OR IGNORE INTO answers VALUES (?, ?)", (self._key(prompt), answer))
         return [self._lookup(prompt) for prompt in prompts]
 
@@ -164,10 +172,13 @@ class SmallModel:
                 while one + written[one] in following and not self._has_ended(written[one]):
                     written[one] += (following[one + written[one]],)
             if not (branches := [one for one in branches if not self._has_ended(written[one])]):
-                return [self._decode(tokens).partition("\n")[0].strip() for tokens in written.values()]
+                return list(map(self._text, written.values()))
             drafts = {one + written[one]: _after(written[one][-1], one[-MAX_ANSWER_TOKENS:-1]) for one in branches}
-            tried = [path + draft[:end] for path, draft in drafts.items() for end in range(len(draft) + 1)]
+            tried = [path + draft[:end] for path, draft in drafts.items() for end in range(self.draft_tokens + 1)]
             hidden, cache = self._network.extend(cache, tried, tree)
+
+    def _text(self, written: Tokens) -> str:
+        return self._decode(written).partition("\n")[0].strip()
 
     def _has_ended(self, written: Tokens) -> bool:
         last = self._decode(written[-1:])
@@ -181,13 +192,42 @@ class SmallModel:
         return hashlib.sha256(repr((self._name, prompt)).encode()).digest()
 
 
+class ChatModel(SmallModel):
+    """Responds to a conversation in the model's chat template, greedily and without constraints."""
+
+    draft_tokens = 0
+
+    def answer(self, _problem: Problem, demos: Sequence[Example], texts: Sequence[str]) -> list[str]:
+        """demos: the earlier messages. texts: the last one of each conversation."""
+        turns = "".join(f"<|im_start|>{one['role']}\n{one['content']}<|im_end|>\n" for one in demos)
+        endings = [f"<|im_start|>user\n{text}<|im_end|>\n<|im_start|>assistant\n" for text in texts]
+        return self._respond(self._encode(turns), endings, ())
+
+    def _text(self, written: Tokens) -> str:
+        return self._decode(written)
+
+    def _has_ended(self, written: Tokens) -> bool:
+        return bool(written) and (not self._decode(written[-1:]) or len(written) == MAX_CHAT_TOKENS)
+
+
+def _appended(old: torch.Tensor, new: torch.Tensor, *, is_own: bool) -> torch.Tensor:
+    """Concatenate along the tokens. is_own: no other cache goes on after `old`, so its spare room may be used."""
+    heads, length, width = old.shape
+    size = length + new.shape[1]
+    if is_own and old.stride(1) == width and size * width <= old.stride(0):
+        whole = old.as_strided((heads, size, width), old.stride())
+        whole[:, length:] = new
+        return whole
+    return torch.cat([old, new, old.new_empty(heads, SPARE_TOKENS, width)], 1)[:, :size]
+
+
 def _first(tokens: int, cache: Cache) -> Cache:
     return [(keys[:, :tokens], values[:, :tokens]) for keys, values in cache]
 
 
 def _after(token: int, tokens: Tokens) -> Tokens:
-    """Return a few of the tokens after the last occurrence of one."""
-    return tokens[len(tokens) - tokens[::-1].index(token) :][:DRAFT_TOKENS] if token in tokens else ()
+    """Return the tokens after the last occurrence of one."""
+    return tokens[len(tokens) - tokens[::-1].index(token) :] if token in tokens else ()
 
 
 def _common(one: Tokens, other: Tokens) -> int:
