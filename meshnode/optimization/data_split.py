@@ -50,6 +50,11 @@ class Inputs(NamedTuple):
         key = self.key(example)
         return self.originals.get(key, key)
 
+    @property
+    def seen_groups(self) -> set[str]:
+        """The groups of the base's demos."""
+        return {self.originals.get(key, key) for key in self.seen}
+
     def with_copies(self, examples: Iterable[Example]) -> Inputs:
         """Return inputs whose `group` knows the near-copies among these examples. CPU-bound."""
         values = {self.key(one): [one.get(name) for name in self.names] for one in examples}

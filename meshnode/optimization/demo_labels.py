@@ -202,7 +202,7 @@ def _folded(value: str) -> str:
 def _weights(sizes: Counter[Class]) -> Mapping[Class, int]:
     """Return each class's weight: its size, the usual size if it is near that, or 0 if it is to come last."""
     usual = median_high([size for name, size in sizes.items() if isinstance(name, Tag)] or [0])
-    weights = {}
+    weights: dict[Class, int] = {}
     for name, size in sizes.items():
         if isinstance(name, Tag):
             weights[name] = usual if (size - usual) ** 2 <= CHANCE * usual else size

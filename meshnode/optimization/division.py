@@ -33,7 +33,7 @@ def divide(
     rules: SearchRules,
 ) -> tuple[list[Example], list[Example], list[Example]]:
     """Return the scoring set, the demo source and the test set. retrieved: the base's pool, never tested on."""
-    seen = {inputs.originals.get(key, key) for key in inputs.seen}
+    seen = inputs.seen_groups
     is_halved = train is None and needs_train
     shown = [one for one in examples if inputs.group(one) in seen] if seen else []
     pool = [one for one in examples if inputs.group(one) not in seen] if seen else examples
@@ -73,7 +73,7 @@ def by_labels(
         return [scored[index] for index in sorted(order[: ladder.SCORED_EXAMPLES])], train
     # The ladder scores few examples, so its list is chosen from all others.
     pool = [*scored, *train]
-    shown = {inputs.originals.get(key, key) for key in inputs.seen}
+    shown = inputs.seen_groups
     unshown = [one for one in pool if inputs.group(one) not in shown]
     count = min(ladder.SCORED_EXAMPLES, len(set(map(inputs.group, scored))))
     taken = [unshown[index] for index in take_scored(unshown, inputs, labels, count, request.seed)]

@@ -7,23 +7,24 @@ examples nothing. To stay linear, only examples that have two of their rarest wo
 from __future__ import annotations
 
 import math
+import sys
 from collections import Counter, defaultdict, deque
 from collections.abc import Collection, Hashable, Iterator, Mapping, Sequence
-from itertools import chain, combinations
+from itertools import chain, combinations, filterfalse
 from typing import Any, TypeAlias
 
-from meshnode.programs.nearest_demos import NEAR_DUPLICATE, overlap, words_in
+from meshnode.programs.nearest_demos import NEAR_DUPLICATE, words_in
 
 RARE_WORDS = 4  # of each example
 COMPARED = 4  # the latest examples with the same two words
 MAX_COPIES = 8  # or a tenth of the examples; a larger group shares a template, such as a schema or a passage
 
-_Words: TypeAlias = tuple[frozenset[str], ...]  # of each input
+_Words: TypeAlias = tuple[tuple[str, ...], ...]  # of each input, sorted; sets would take ten times the memory
 
 
 def near_copies(inputs: Mapping[str, Sequence[Any]]) -> dict[str, str]:
     """Map the key of each near-copy to that of the shortest in its group. inputs: their values by key. CPU-bound."""
-    words = {key: tuple(frozenset(words_in(value)) for value in inputs[key]) for key in sorted(inputs)}
+    words = {key: tuple(map(_sorted_words, inputs[key])) for key in sorted(inputs)}
     most = max(MAX_COPIES, len(words) // 10)
     originals = {}
     for group in _groups(words, inputs, most):
@@ -31,6 +32,10 @@ def near_copies(inputs: Mapping[str, Sequence[Any]]) -> dict[str, str]:
             original = min(group, key=lambda key: (len(text := repr(inputs[key])), text))
             originals.update(dict.fromkeys(group, original))
     return originals
+
+
+def _sorted_words(value: Any) -> tuple[str, ...]:
+    return tuple(sorted(map(sys.intern, words_in(value))))
 
 
 def _groups(words: Mapping[str, _Words], inputs: Mapping[str, Sequence[Any]], most: int) -> Iterator[list[str]]:
@@ -52,9 +57,9 @@ def _equal(values: Mapping[str, Hashable]) -> Collection[list[str]]:
 
 def _linked(whole: Mapping[str, _Words]) -> Collection[list[str]]:
     """Return the connected groups of near-copies."""
-    counts = Counter(chain.from_iterable(frozenset().union(*own) for own in whole.values()))
+    counts = Counter(chain.from_iterable(set(chain(*own)) for own in whole.values()))
     template = {word for word, count in counts.items() if count > max(MAX_COPIES, len(whole) // 2)}
-    words = {key: tuple(one - template for one in own) for key, own in whole.items()}
+    words = {key: tuple(tuple(filterfalse(template.__contains__, one)) for one in own) for key, own in whole.items()}
     weights = {word: round(100 * math.log((1 + len(words)) / count)) + 1 for word, count in counts.items()}
     by_rarity = sorted((count, word) for word, count in counts.items() if count > 1)
     rank_of = {word: rank for rank, (_, word) in enumerate(by_rarity, 1)}
@@ -75,9 +80,8 @@ def _linked(whole: Mapping[str, _Words]) -> Collection[list[str]]:
     return groups.values()
 
 
-def _are_alike(one: frozenset[str], other: frozenset[str], weights: Mapping[str, int]) -> bool:
-    if overlap(one, other) < NEAR_DUPLICATE / 2:  # much faster
+def _are_alike(one: Sequence[str], other: Sequence[str], weights: Mapping[str, int]) -> bool:
+    shared = set(one).intersection(other)
+    if 4 * len(shared) < NEAR_DUPLICATE * (len(one) + len(other)):  # a quick check, without the weights
         return False
-    shared = sum(weights[word] for word in one & other)
-    different = sum(weights[word] for word in one ^ other)
-    return 2 * shared >= NEAR_DUPLICATE * (2 * shared + different)
+    return 2 * sum(weights[word] for word in shared) >= NEAR_DUPLICATE * sum(weights[word] for word in (*one, *other))

@@ -14,7 +14,7 @@ import heapq
 import math
 import re
 from collections import defaultdict
-from collections.abc import Iterator, Mapping, Sequence, Set
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Annotated, Any
 
 import msgspec
@@ -93,7 +93,7 @@ class NearestIndex:
         for word in words & self._holders.keys():
             for position in self._holders[word]:
                 overlaps[position] += self._weights[word]
-        ranked = [(-shared / self._lengths[position], position) for position, shared in enumerate(overlaps)]
+        ranked = [(-overlap / self._lengths[position], position) for position, overlap in enumerate(overlaps)]
         heapq.heapify(ranked)
         found: list[dict[str, Any]] = []
         while ranked and len(found) < self.retrieval.count:
@@ -107,15 +107,11 @@ class NearestIndex:
         return self._overlap(self._words[one], self._words[other])
 
     def _overlap(self, one: set[str], other: set[str]) -> float:
-        return overlap(one - self._template, other - self._template)
+        one, other = one - self._template, other - self._template
+        return 2 * len(one & other) / (len(one) + len(other)) if one or other else 1.0
 
     def _words_of(self, example: Mapping[str, Any]) -> set[str]:
         return words_in([example[name] for name in self.retrieval.inputs if name in example])
-
-
-def overlap(one: Set[str], other: Set[str]) -> float:
-    """Return the share of their words that two texts have in common (Dice's coefficient)."""
-    return 2 * len(one & other) / (len(one) + len(other)) if one or other else 1.0
 
 
 def words_in(value: Any) -> set[str]:
