@@ -30,9 +30,8 @@ async def inspect_program(
 
     A description may have "gaps" (see `budget_gaps`), and "predictors" if it is a DSPy program.
     """
-    members = mesh.members()
-    nodes = {(one.release, one.app): one.node_id for one in members if can_run(one, program, tags)}
-    asked = list(nodes.values()) or ([mesh.me.node_id] if len(members) == 1 else [])
+    nodes = {(one.release, one.app): one.node_id for one in mesh.members() if can_run(one, program, tags)}
+    asked = list(nodes.values()) or [mesh.me.node_id]  # a run would use this process too, if it has the app
     return await asyncio.gather(*(_inspect_at(mesh, node_id, program, state) for node_id in asked))
 
 
