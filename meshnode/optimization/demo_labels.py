@@ -19,6 +19,7 @@ from statistics import median_high
 from typing import Any, NamedTuple, TypeAlias
 
 from meshnode.core.text.cell_values import parse_cell
+from meshnode.core.text.counts import counted
 from meshnode.core.text.json_text import to_json
 from meshnode.optimization.demo_fields import DemoFields
 from meshnode.optimization.demo_groups import MAX_EXAMPLES, MAX_LABEL_CHARS, DemoClass, group_classes
@@ -30,6 +31,7 @@ RARE_FACTOR = 3
 MIN_POOLED_SHARE = 0.1  # of the examples; so many blank or rare labels are part of the task
 CHANCE = 6  # variances within which two counts are equal: about 2.5 standard deviations
 MIN_SAMPLE = 8  # of each class, in a large data set
+NAMED_VALUES = 3  # in a warning
 SCORED_PER_CLASS = 3  # as many as end a race
 
 
@@ -67,11 +69,15 @@ class DemoLabels:
                 self.counts.update({Tag(name, value): count for value, count in counts.items()})
                 pooled = _pooled(counts, fields.choices.get(name))
                 self._pooled.update({Tag(name, value): kind for value, kind in pooled.items()})
+        self._blanks = {name: sum(is_blank(one.get(name)) for one in distinct) for name in fields.outputs}
+        self._required = [name for name, count in self._blanks.items() if count < MIN_POOLED_SHARE * len(distinct)]
         self._sizes = Counter(map(self.class_of, distinct))
         self._weights = _weights(self._sizes)
 
     def class_of(self, example: Example) -> Class:
         """Return the class of one of the examples."""
+        if any(is_blank(example.get(name)) for name in self._required):
+            return BLANK
         if not self.names:
             has_value = any(values_of(example.get(name)) for name in self.fields.outputs)
             return UNLABELED if has_value else BLANK
@@ -122,6 +128,25 @@ class DemoLabels:
         head = [index for index in order[:size] if index not in moved]
         return [*added, *head, *displaced, *(index for index in order[size:] if index not in moved)]
 
+    def warnings(self) -> list[str]:
+        """Return a warning for each output with blank labels, and for each with a few rare or invalid ones."""
+        found = [
+            f"{name!r} is blank in {count} of {self._sizes.total()} distinct examples, which are scored like the "
+            "others; remove them, unless blank is the right answer"
+            for name, count in self._blanks.items()
+            if count
+        ]
+        for name in self.names:
+            values = [
+                tag.value for tag, kind in self._pooled.items() if tag.field == name and kind not in self._weights
+            ]
+            if values:
+                found.append(
+                    f"{name!r} has {counted(len(values), 'very rare or invalid value')} ({some_of(sorted(values))}), "
+                    "whose examples are scored but become demos last; correct typos, and add examples of real labels"
+                )
+        return found
+
     def inflation_warning(self, size: int) -> str:
         """Return a warning if `with_every_class` more than doubles a label's share, or else ""."""
         count, rarest = min(((count, name) for name, count in self._labels().items()), default=(0, None))
@@ -147,15 +172,10 @@ class DemoLabels:
         return sorted({key: index for index, key in enumerate(keys)}.values())
 
 
-def blank_labels(examples: Sequence[Example], fields: DemoFields) -> str:
-    """Return a warning if some of the examples have no label at all, or else ""."""
-    blank = sum(all(is_blank(one.get(name)) for name in fields.outputs) for one in examples)
-    if not 0 < blank < len(examples):
-        return ""
-    return (
-        f"{' and '.join(map(repr, fields.outputs))}: blank in {blank} of {len(examples)} examples, which are scored "
-        "like the others; remove them, unless blank is the right answer"
-    )
+def some_of(values: Sequence[str]) -> str:
+    """Name the first few values, for a warning."""
+    named = [repr(value[:MAX_LABEL_CHARS]) for value in values[:NAMED_VALUES]]
+    return ", ".join([*named, "…"] if len(values) > NAMED_VALUES else named)
 
 
 def values_of(label: Any) -> list[str]:
@@ -163,7 +183,7 @@ def values_of(label: Any) -> list[str]:
     if isinstance(label, str) and label.startswith("["):
         with contextlib.suppress(ValueError):
             label = parse_cell(label)
-    items = label if isinstance(label, list | tuple) else [label]
+    items = label if isinstance(label, list | tuple) and label else [label]  # an empty list is a label too
     return list(dict.fromkeys(str(item) for item in items if not is_blank(item)))
 
 
@@ -189,8 +209,8 @@ def _pooled(counts: Counter[str], choices: Sequence[str] | None) -> dict[str, st
         if RARE_FACTOR * count < commonest.setdefault(_folded(value), count):
             pooled[value] = INVALID
     allowed = set(map(_folded, choices or ()))
-    others = [value for value in counts if _folded(value) not in allowed]
-    if 2 * sum(counts[value] for value in others) < counts.total():  # or else the file has them in another form
+    others = [value for value in counts if _folded(value) not in allowed and value != "[]"]
+    if allowed and 2 * sum(counts[value] for value in others) < counts.total():  # or else the file has another form
         pooled.update(dict.fromkeys(others, INVALID))
     return pooled
 

@@ -534,8 +534,8 @@ class Optimizer:
         if known.scores or not known.is_scored or not all(index in evaluation.rows for index in indexes):
             return known
         rebuilt = self._runner.trial(known.number, known.candidate, evaluation, indexes)
-        known = replace(known, scores=rebuilt.scores, feedback=rebuilt.feedback)
-        return replace(known, cost_usd=rebuilt.cost_usd, judge_usd=rebuilt.judge_usd)
+        known = replace(known, scores=rebuilt.scores, feedback=rebuilt.feedback, cost_usd=rebuilt.cost_usd)
+        return replace(known, excluded_usd=rebuilt.excluded_usd, excluded=rebuilt.excluded)
 
     def _is_unbuilt(self, number: int) -> bool:
         return number in self.done and not self.done[number].scores

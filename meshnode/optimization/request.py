@@ -31,7 +31,7 @@ from meshnode.optimization.data_split import Inputs, find_inputs
 from meshnode.optimization.demo_fields import DemoFields, find_fields
 from meshnode.optimization.demo_groups import DemoGroups, group_demos
 from meshnode.optimization.demo_kinds import LARGER
-from meshnode.optimization.demo_labels import DemoLabels, blank_labels
+from meshnode.optimization.demo_labels import DemoLabels
 from meshnode.optimization.demo_list import demo_list
 from meshnode.optimization.demo_sizes import DemoSizes
 from meshnode.optimization.division import by_labels, divide, divide_by_rows
@@ -347,7 +347,6 @@ async def _build_space(
             fields = msgspec.convert(stored.get(FIELDS, {}), DemoFields)
         elif rules.follows_labels:
             fields = await asyncio.to_thread(find_fields, given, inputs.names, predictors, request.metric)
-            warn(blank_labels(given, fields))
         pool = [] if (retrieval := retrieval_in(base)) is None else retrieval.examples
         if rules.groups_copies:
             inputs = await asyncio.to_thread(inputs.with_copies, [*given, *pool])
@@ -357,6 +356,8 @@ async def _build_space(
     if rules.follows_labels and inputs is not None and max_demos > 0:
         labels = await asyncio.to_thread(DemoLabels, [*scored, *training], fields)
         scored, training = await asyncio.to_thread(by_labels, scored, training, request, inputs, labels)
+        if stored is None:
+            warn(*await asyncio.to_thread(lambda: DemoLabels(given, fields).warnings()))
         if request.only_chooses_size and not test:
             warn(labels.inflation_warning(ladder.SCORED_EXAMPLES))
     elif request.only_chooses_size:

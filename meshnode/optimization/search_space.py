@@ -144,7 +144,7 @@ class Trial(msgspec.Struct, frozen=True, kw_only=True):
     real score if the metric has negative ones.
     scores: by index into `Space.examples`. feedback: the metric's feedback or the error, for the worst examples.
     cost_usd: the model cost of its examples. spent_usd: that of the whole run when it ended. None if unknown.
-    judge_usd: the part of `cost_usd` that the metric has spent.
+    excluded_usd, excluded: the cost and the successful examples that `usd_per_1000` leaves out.
     meets_target: it was not dropped, and reached `Space.target`.
     """
 
@@ -164,7 +164,8 @@ class Trial(msgspec.Struct, frozen=True, kw_only=True):
     meets_target: bool = False
     failed_indexes: list[int] = []
     sources: list[int] = []
-    judge_usd: float = 0.0
+    excluded_usd: float = 0.0
+    excluded: int = 0
 
     @property
     def solved(self) -> dict[int, dict[str, Any]]:
@@ -183,9 +184,9 @@ class Trial(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def usd_per_1000(self) -> float | None:
-        """The model cost of 1,000 program runs, without a judge's; None if unknown."""
-        succeeded = self.examples - self.failed
-        return None if self.cost_usd is None or not succeeded else 1000 * (self.cost_usd - self.judge_usd) / succeeded
+        """The model cost of 1,000 program runs, without a judge and without caches; None if unknown."""
+        paid = self.examples - self.failed - self.excluded
+        return None if self.cost_usd is None or not paid else 1000 * (self.cost_usd - self.excluded_usd) / paid
 
     @property
     def rank(self) -> tuple[bool, float, int]:

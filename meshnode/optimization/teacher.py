@@ -41,6 +41,20 @@ def unlabeled_steps(predictors: Sequence[Predictor], fields: Collection[str]) ->
     ]
 
 
+def missing_outputs(predictors: Sequence[Predictor], fields: Collection[str]) -> str:
+    """Return a warning if a predictor is the whole program and the examples have none of its outputs, or else ""."""
+    if [one.name for one in predictors] not in _WHOLE_PROGRAMS:
+        return ""
+    [predictor] = predictors
+    if not {predictor.name, *predictor.outputs}.isdisjoint(fields):
+        return ""
+    output = predictor.outputs[-1]
+    return (
+        f"the examples have no {output!r}, so only the program's own successful runs can be demos; if another column "
+        f"holds that label, rename it with --map {output}=COLUMN"
+    )
+
+
 class Teacher:
     """A `Strategy` that ends with the teacher's trial, on the model whose base scores best."""
 

@@ -249,6 +249,7 @@ class TrialRunner:
         errors = [_feedback(row) for row in rows if row.error is not None]
         worst = heapq.nsmallest(MAX_FEEDBACK, filter(_feedback, rows), key=lambda row: row.score)
         costs = [evaluation.costs[row.index] for row in rows if row.index in evaluation.costs]
+        excluded = [(evaluation.costs if row.cached else evaluation.judge_costs).get(row.index, 0.0) for row in rows]
         marks_failures = self._rules.any_scale and not candidate.collect
         solved = self._solved(evaluation.examples, rows, earlier) if candidate.collect else {}
         return Trial(
@@ -265,7 +266,8 @@ class TrialRunner:
             scores={} if candidate.collect else {row.index: row.score for row in rows},
             feedback={} if candidate.collect else {row.index: _feedback(row)[:FEEDBACK_CHARACTERS] for row in worst},
             cost_usd=round(math.fsum(costs), 9) if costs else None,
-            judge_usd=round(math.fsum(evaluation.judge_costs.get(row.index, 0.0) for row in rows), 9),
+            excluded_usd=round(math.fsum(excluded), 9),
+            excluded=sum(row.cached and row.error is None for row in rows),
             spent_usd=None if self.spent is None else self.spent.usd,
             failed_indexes=[row.index for row in rows if row.error is not None and marks_failures],
         )

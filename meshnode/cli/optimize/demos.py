@@ -206,12 +206,13 @@ def _wait(status: dict[str, Any], node: MeshConnection, as_json: bool) -> dict[s
 def _warn_of_labels(examples: list[Any], metric: str, k: Any) -> None:
     """Give a dry run the warnings of a real one, as far as the metric or a column's name shows the labels."""
     from meshnode.optimization.demo_fields import DemoFields, named_labels
-    from meshnode.optimization.demo_labels import DemoLabels, blank_labels
+    from meshnode.optimization.demo_labels import DemoLabels
     from meshnode.optimization.demos.label_coverage import uncovered_labels
 
     fields = DemoFields(outputs=sorted(named_labels({name for one in examples for name in one}, metric)))
-    print_warning(uncovered_labels(DemoLabels(examples, fields), k))
-    print_warning(blank_labels(examples, fields))
+    labels = DemoLabels(examples, fields)
+    for warning in (uncovered_labels(labels, k), *labels.warnings()):
+        print_warning(warning)
 
 
 def _estimate(program: str, examples: int, options: dict[str, Any], node: MeshConnection) -> dict[str, int]:

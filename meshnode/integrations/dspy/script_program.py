@@ -245,6 +245,7 @@ class ScriptProgram:
             with dspy.context(lm=lm, trace=trace, **{OBSERVER_SETTING: observer}):
                 prediction = module(**example.inputs())
             reply = replace(reply, prediction=pack({TRACE: key}), account=Account(tally.take()))  # without a judge
+            reply = replace(reply, observed=Observed((fact("models", options.model, {}),), cached=observer.cached > 0))
             run = self._runs[key] = {"example": example, "prediction": prediction, "score": 0.0}
             run["steps"] = steps_of(module, trace)
             run["trace"] = trace if options.traced else []  # it holds the copy of the module

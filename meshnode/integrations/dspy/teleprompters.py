@@ -24,6 +24,7 @@ from meshnode.integrations.dspy.nearest import WithNearestDemos
 from meshnode.integrations.dspy.proxy import slots_of
 from meshnode.integrations.dspy.report import OMITS_MODEL, Report, attach, loading_advice
 from meshnode.integrations.dspy.script_program import ScriptProgram
+from meshnode.integrations.dspy.structure import named_predictors
 from meshnode.integrations.dspy.wide_gepa import MeshGEPA
 from meshnode.jobs.sizes import job_sizes
 from meshnode.optimization import held_out
@@ -34,6 +35,7 @@ from meshnode.optimization.optimizer import run_optimization
 from meshnode.optimization.reflective import width_for_threads
 from meshnode.optimization.request import InProcessRequest, optimization_request
 from meshnode.optimization.results import OptimizationResult, summary
+from meshnode.optimization.state_precheck import no_predictors
 from meshnode.programs.state_validation import MODEL
 from meshnode.programs.tasks.run_context import run_context
 
@@ -101,6 +103,8 @@ class Optimize(Teleprompter):
 
         Raises InvalidInput, or MeshError if no example succeeds or an outage does not end.
         """
+        if isinstance(student, dspy.Module) and not named_predictors(student):
+            raise InvalidInput(no_predictors(type(student).__name__))
         if not isinstance(student, dspy.Module) or not student.predictors():
             raise InvalidInput("the program must be a dspy.Module with a predictor that is not compiled yet")
         if isinstance(student, WithNearestDemos):

@@ -6,13 +6,13 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from consensus.selection.choice import MAX_CHOSEN
 from meshnode.optimization import ladder
-from meshnode.optimization.demo_labels import DemoLabels, values_of
+from meshnode.optimization.demo_labels import DemoLabels, Tag, some_of, values_of
 from meshnode.optimization.demos.round_spec import DemoCount
 
 MIN_PER_LABEL = 2  # examples, on average; rarer values are more likely free answers than labels
 MIN_EVIDENCE = 3 * ladder.MARGIN  # examples besides their labels' own demos; about a third of them are scored
-NAMED_VALUES = 3
 
 
 def uncovered_labels(labels: DemoLabels, k: DemoCount) -> str:
@@ -23,8 +23,10 @@ def uncovered_labels(labels: DemoLabels, k: DemoCount) -> str:
     if count <= most or field in labels.lists:
         return ""
     problem = f"{field!r} has {count} different values, so at least {count - most} of them get no demo"
+    if count > MAX_CHOSEN:
+        return problem
     if most >= ladder.TOP:
-        return f"{problem}; raise k to cover them"
+        return f"{problem}; to cover them, give k as a number of at least {count}"
     return f'{problem}; -k auto (k="auto" in Python) chooses the number of demos, up to {ladder.TOP}'
 
 
@@ -33,13 +35,12 @@ def untested_labels(labels: DemoLabels, demos: Sequence[Mapping[str, Any]]) -> s
     field, counts = _label_counts(labels)
     parts = [part for demo in demos for part in (demo, *demo.values()) if isinstance(part, Mapping)]
     shown = {value for part in parts for value in values_of(part.get(field))}
-    lacking = [value for value, _ in counts.most_common() if value not in shown]
+    lacking = [value for value, _ in counts.most_common() if value not in shown and labels.is_usual(Tag(field, value))]
     if not (shown and lacking) or sum(counts[value] - 1 for value in lacking) >= MIN_EVIDENCE:
         return ""
     return (
-        f"the demos lack {len(lacking)} of the {len(counts)} values of {field!r}, such as "
-        f"{', '.join(map(repr, lacking[:NAMED_VALUES]))}; correct those that are mistyped, and give more examples of "
-        "the others, so that the scores show whether they need a demo"
+        f"the demos lack {len(lacking)} of the {len(counts)} values of {field!r} ({some_of(lacking)}); "
+        "give more examples of them, so that the scores show whether they need a demo"
     )
 
 

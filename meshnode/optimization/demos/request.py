@@ -40,7 +40,7 @@ from meshnode.optimization import ladder
 from meshnode.optimization.base_state import stored_settings
 from meshnode.optimization.data_split import find_inputs
 from meshnode.optimization.demo_fields import find_fields
-from meshnode.optimization.demo_labels import DemoLabels, blank_labels
+from meshnode.optimization.demo_labels import DemoLabels
 from meshnode.optimization.demos.estimate import TEST_SHARE
 from meshnode.optimization.demos.label_coverage import uncovered_labels
 from meshnode.optimization.demos.progress import RoundProgress
@@ -63,6 +63,7 @@ from meshnode.optimization.run_version import version_of_job, version_of_nodes, 
 from meshnode.optimization.search_space import SEARCH_VERSION
 from meshnode.optimization.search_versions import rules_of
 from meshnode.optimization.state_precheck import no_predictors
+from meshnode.optimization.teacher import missing_outputs
 from meshnode.programs.adapters import Predictor
 from meshnode.programs.state_validation import split_model
 from meshnode.storage.runs import NAME, Runs
@@ -228,7 +229,8 @@ async def prepare(
         warn(f"the budget cannot cover {gap}")
     if request.run is None:
         labels = await asyncio.to_thread(DemoLabels, examples, roles)
-        warn(uncovered_labels(labels, request.k), blank_labels(examples, roles))
+        warn(uncovered_labels(labels, request.k), *labels.warnings())
+        warn(missing_outputs(described.predictors or (), {name for one in examples for name in one}))
         warn_of_earlier_rules(version)
     details = {NAME: request.name, INPUTS: list(inputs.names), COLUMNS: columns or None, VERSION: version}
     return PreparedRun(KIND, program, identity, details)

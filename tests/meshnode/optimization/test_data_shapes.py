@@ -72,7 +72,8 @@ def test_blank_and_mistyped_labels_get_no_demo_and_a_warning(how, k):
     rows = rows_of("untidy labels", count=120 if k == 8 else 600)
     found, demos = search(how, rows, k)
     assert {demo["topic"] for demo in demos} == {f"topic{number}" for number in range(6)}
-    assert any("'topic': blank in" in one for one in found.warnings)
+    assert any("'topic' is blank in" in one for one in found.warnings)
+    assert any("very rare or invalid values" in one for one in found.warnings)
     assert not any("different values" in one for one in found.warnings)
 
 

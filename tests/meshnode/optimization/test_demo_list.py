@@ -56,6 +56,16 @@ def test_each_value_of_several_outputs_gets_a_demo():
     assert (len(topics_of(demos)), {demo["tone"] for demo in demos}) == (3, {"calm", "rude"})
 
 
+def test_a_blank_beside_other_labels_comes_last_but_an_empty_list_is_a_label():
+    rows = [{**row, "topic": [row["topic"]], "tone": "calm"} for row in tidy(random.Random(0), 300, 3)]
+    for at, row in enumerate(rows[:16]):
+        row.update(topic="" if at % 2 else [], tone=f"tone{at // 8}")
+    rows[-4:] = [{**row, "tone": "tone0"} for row in rows[-4:]]
+    topics = [demo["topic"] for demo in listed(rows, 64, DemoFields(["text"], ["tone", "topic"]))]
+    assert "" not in topics
+    assert [] in topics[:8]
+
+
 @pytest.mark.parametrize("seed", range(30))
 def test_any_values_give_as_many_distinct_examples_as_there_are(seed):
     rng = random.Random(seed)

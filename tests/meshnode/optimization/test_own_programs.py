@@ -5,12 +5,15 @@ import json
 import pytest
 
 import meshnode
-from meshnode.errors import InvalidInput
+from meshnode.core.run_warnings import listen_for_warnings
+from meshnode.errors import InvalidInput, MeshError
 from meshnode.optimization import request as optimization_request
 from meshnode.optimization.demos import request as selection_request
 from meshnode.programs.dspy_state import demos_by_predictor
+from tests.meshnode.nodes import Nodes
 from tests.meshnode.optimization import own_programs
 from tests.meshnode.optimization.own_programs import Tagger, app, tickets
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.xdist_group("own programs"), pytest.mark.filterwarnings("ignore::Warning")]
 
@@ -102,6 +105,45 @@ def test_the_price_of_1000_calls_leaves_out_the_judge_and_the_spending_does_not(
     judged, judged_usd = prices("judged")
     assert judged == pytest.approx(alone)
     assert judged_usd > 20 * alone_usd > 0
+
+
+@pytest.mark.slow
+def test_cached_rows_do_not_lower_the_price_of_1000_calls(server):
+    import dspy
+
+    from meshnode.dspy import Optimize
+
+    examples = [dspy.Example(row).with_inputs("text") for row in ROWS]
+    lm = dspy.LM("openai/gpt-4o-mini", api_base=server.base, api_key="none", model_type="chat")
+    optimizer = Optimize(own_programs.overlap, max_trials=1)
+    with dspy.context(lm=lm):
+        first, second = (
+            optimizer.compile(own_programs.tag(), trainset=examples[:2], valset=examples[2:end]) for end in (6, 10)
+        )
+    assert second.report.spent_usd == pytest.approx(first.report.spent_usd), "half of its rows are cached"
+    assert second.report.usd_per_1000 == pytest.approx(first.report.usd_per_1000)
+
+
+@pytest.mark.slow
+async def test_a_client_with_the_only_copy_of_the_app_knows_its_predictors(server):
+    nodes = Nodes()
+    try:
+        await nodes.start("a", models={"small": {"base": server.base}})
+        client = await nodes.start("b", app=app, role="client")
+        await until(lambda: len(client.members()) == 2)
+        found = await client.optimize("tag", ROWS, max_demos="auto", metric="overlap", keep=False)
+    finally:
+        await nodes.close()
+    assert found.state["demos"][0].keys() == {"text", "tags"}
+    assert found.trials[0].candidate.saved_program is not None
+
+
+@pytest.mark.slow
+def test_a_misnamed_label_column_is_reported(mesh):
+    rows = [{"text": row["text"], "answer": row["tags"]} for row in ROWS[:4]]
+    with listen_for_warnings((seen := []).append, ()), pytest.raises(MeshError):
+        mesh.demos.select("tag", rows, k="auto", metric="overlap")
+    assert "--map tags=COLUMN" in str(seen)
 
 
 def test_a_program_without_predictors_is_told_so_before_any_request(mesh, server):

@@ -180,17 +180,17 @@ def test_labels_that_are_too_rare_to_be_scored_are_reported_if_they_get_no_demo(
     rare = [{"text": f"a note on {name}", "answer": name} for name in ("rare", "rarer")]
     _, chosen = select(1, [*labeled(28, 4), *rare])
     assert len(chosen.demos) == 4
-    assert "lack 2 of the 6 values of 'answer'" in chosen.warning
+    assert "'answer' has 2 very rare or invalid values ('rare', 'rarer')" in chosen.warnings[0]
 
 
-def test_a_label_whose_only_example_is_held_out_is_reported():
+def test_a_label_whose_only_examples_are_held_out_is_reported():
     train = labeled(120, 4)
-    labels = labels_of([*train, {"text": "a note", "answer": "rare"}])
-    assert "lack 1 of the 5 values of 'answer', such as 'rare'" in untested_labels(labels, train[:64])
+    labels = labels_of([*train, *({"text": f"note {number}", "answer": "rare"} for number in range(3))])
+    assert "lack 1 of the 5 values of 'answer' ('rare')" in untested_labels(labels, train[:64])
 
 
 def test_more_labels_than_the_longest_list_are_reported():
-    assert "at least 36 of them get no demo; raise k" in uncovered_labels(labels_of(labeled(400, 100)), "auto")
+    assert "at least 36 of them get no demo; to cover" in uncovered_labels(labels_of(labeled(400, 100)), "auto")
 
 
 @pytest.mark.parametrize(("labels", "k"), [(16, 16), (16, "auto"), (100, 8)])
