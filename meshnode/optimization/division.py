@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
+from typing import NamedTuple
 
 from meshnode.core.run_warnings import warn
 from meshnode.core.text.counts import counted
@@ -16,10 +16,18 @@ from meshnode.optimization.demo_labels import DemoLabels
 from meshnode.optimization.held_out import Example, split_off, unseen
 from meshnode.optimization.search_versions import SearchRules
 
-if TYPE_CHECKING:
-    from meshnode.optimization.request import OptimizationRequest
-
 MAX_SCORED = 1000  # of the examples that a search divides by itself; more would add cost, and little precision
+
+
+class SplitOptions(NamedTuple):
+    """The fields of an `OptimizationRequest` that affect the division."""
+
+    test_share: float
+    max_demos: int
+    chooses_size: bool
+    only_chooses_size: bool
+    has_train: bool
+    seed: int
 
 
 def divide(
@@ -27,7 +35,7 @@ def divide(
     train: list[Example] | None,
     given_test: list[Example] | None,
     needs_train: bool,
-    request: OptimizationRequest,
+    options: SplitOptions,
     inputs: Inputs,
     retrieved: Sequence[Example],
     rules: SearchRules,
@@ -45,15 +53,15 @@ def divide(
         warn(f"left out {counted(len(shown), 'example')} that the base has among its demos")
     half, test = len(examples) // 2, list[Example]()
     if given_test is None:
-        most = half - request.max_demos if is_halved else half
-        pool, test = take_test(pool, inputs, request.test_share, most, [*(train or ()), *retrieved])
+        most = half - options.max_demos if is_halved else half
+        pool, test = take_test(pool, inputs, options.test_share, most, [*(train or ()), *retrieved])
     if is_halved:
-        share = (0.5 - request.test_share) / (1 - request.test_share)  # of what the test has left
-        count = max(request.max_demos, round(share * (len(examples) - len(test)))) if test else half
-        if request.chooses_size:
+        share = (0.5 - options.test_share) / (1 - options.test_share)  # of what the test has left
+        count = max(options.max_demos, round(share * (len(examples) - len(test)))) if test else half
+        if options.chooses_size:
             count = max(count, ladder.top_size(len(examples) - len(test)))
         count = max(count - len(shown), len(pool) - MAX_SCORED if rules.samples else 0)
-        pool, train = take_demos(pool, inputs, count, request.seed)
+        pool, train = take_demos(pool, inputs, count, options.seed)
         train += shown
     if given_test is None:
         return pool, train or [], unseen(test, ())
@@ -62,21 +70,21 @@ def divide(
 
 
 def by_labels(
-    scored: list[Example], train: list[Example], request: OptimizationRequest, inputs: Inputs, labels: DemoLabels
+    scored: list[Example], train: list[Example], options: SplitOptions, inputs: Inputs, labels: DemoLabels
 ) -> tuple[list[Example], list[Example]]:
     """Adjust the scoring set and the demo source of `divide`, so that neither lacks a rare label."""
-    is_halved = request.train is None
-    if not request.only_chooses_size:
+    is_halved = not options.has_train
+    if not options.only_chooses_size:
         return with_missing_labels(scored, train, inputs, labels, ladder.TOP) if is_halved else (scored, train)
     if not is_halved:
-        order = labels.with_every_class(scored, shuffled(len(scored), request.seed), ladder.SCORED_EXAMPLES)
+        order = labels.with_every_class(scored, shuffled(len(scored), options.seed), ladder.SCORED_EXAMPLES)
         return [scored[index] for index in sorted(order[: ladder.SCORED_EXAMPLES])], train
     # The ladder scores few examples, so its list is chosen from all others.
     pool = [*scored, *train]
     shown = inputs.seen_groups
     unshown = [one for one in pool if inputs.group(one) not in shown]
     count = min(ladder.SCORED_EXAMPLES, len(set(map(inputs.group, scored))))
-    taken = [unshown[index] for index in take_scored(unshown, inputs, labels, count, request.seed)]
+    taken = [unshown[index] for index in take_scored(unshown, inputs, labels, count, options.seed)]
     aside = set(map(inputs.group, taken))
     rest = [one for one in pool if inputs.group(one) not in aside]
     return (taken, rest) if taken and rest else (scored[: ladder.SCORED_EXAMPLES], train)
@@ -87,23 +95,23 @@ def divide_by_rows(
     train: list[Example] | None,
     given_test: list[Example] | None,
     needs_train: bool,
-    request: OptimizationRequest,
+    options: SplitOptions,
     holds_out: bool,
 ) -> tuple[list[Example], list[Example], list[Example]]:
     """Divide the examples as search versions 1 and 2 do."""
     is_halved = train is None and needs_train
-    scored, training = _split(examples, request.seed) if is_halved else (examples, train or [])
+    scored, training = _split(examples, options.seed) if is_halved else (examples, train or [])
     if given_test is not None:
         if not holds_out:
             raise InvalidInput(
                 "an earlier release started this run without a test set; leave it out, or start a new run"
             )
         return scored, training, unseen_part(given_test, [*scored, *training], None)
-    count = int(request.test_share * len(examples)) if holds_out else 0
+    count = int(options.test_share * len(examples)) if holds_out else 0
     if is_halved:
-        training, test = split_off(training, min(count, len(training) - request.max_demos), scored, request.seed)
+        training, test = split_off(training, min(count, len(training) - options.max_demos), scored, options.seed)
     else:
-        scored, test = split_off(scored, count, training, request.seed)
+        scored, test = split_off(scored, count, training, options.seed)
     return scored, training, test
 
 

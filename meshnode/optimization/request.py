@@ -34,7 +34,7 @@ from meshnode.optimization.demo_kinds import LARGER
 from meshnode.optimization.demo_labels import DemoLabels
 from meshnode.optimization.demo_list import demo_list
 from meshnode.optimization.demo_sizes import DemoSizes
-from meshnode.optimization.division import by_labels, divide, divide_by_rows
+from meshnode.optimization.division import SplitOptions, by_labels, divide, divide_by_rows
 from meshnode.optimization.finite import MAX_FIELD, WithoutRepeats, size_of
 from meshnode.optimization.held_out import Example
 from meshnode.optimization.history import KIND, VERSION
@@ -120,6 +120,12 @@ class OptimizationRequest(RunRequest, frozen=True, kw_only=True):
         """Whether the ladder's race is the whole search."""
         compares_more = self.has_second_stage or self.retrieve or self.target is not None or len(self.models) > 1
         return self.chooses_size and self.race and not compares_more
+
+    @property
+    def split(self) -> SplitOptions:
+        """The options by which the examples are divided."""
+        sizes = self.max_demos, self.chooses_size, self.only_chooses_size
+        return SplitOptions(self.test_share, *sizes, has_train=self.train is not None, seed=self.seed)
 
 
 class InProcessRequest(OptimizationRequest, frozen=True, kw_only=True):
@@ -350,12 +356,12 @@ async def _build_space(
         pool = [] if (retrieval := retrieval_in(base)) is None else retrieval.examples
         if rules.groups_copies:
             inputs = await asyncio.to_thread(inputs.with_copies, [*given, *pool])
-        scored, training, test = divide(scored, training, test, needs_train, request, inputs, pool, rules)
+        scored, training, test = divide(scored, training, test, needs_train, request.split, inputs, pool, rules)
     else:
-        scored, training, test = divide_by_rows(scored, training, test, needs_train, request, rules.holds_out)
+        scored, training, test = divide_by_rows(scored, training, test, needs_train, request.split, rules.holds_out)
     if rules.follows_labels and inputs is not None and max_demos > 0:
         labels = await asyncio.to_thread(DemoLabels, [*scored, *training], fields)
-        scored, training = await asyncio.to_thread(by_labels, scored, training, request, inputs, labels)
+        scored, training = await asyncio.to_thread(by_labels, scored, training, request.split, inputs, labels)
         if stored is None:
             warn(*await asyncio.to_thread(lambda: DemoLabels(given, fields).warnings()))
         if request.only_chooses_size and not test:
