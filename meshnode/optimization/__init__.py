@@ -5,7 +5,7 @@
     reflective               the strategy gepa, which writes instructions
     demo_fields, demo_labels the columns that a demo shows; the classes of the labels, and their weights
     demo_groups              diverse sets of demos, from which every search starts
-    demo_list                orders examples so that every prefix resembles the data
+    demo_list                orders examples into the list whose prefixes are scored
     ladder, demo_sizes       choose the number of demos
     demos                    demo selection, in which the nodes vote on the result
     typed_demos              has a worker write examples as DSPy saves them

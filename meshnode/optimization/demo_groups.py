@@ -69,8 +69,8 @@ class DemoGroups:
         return [dict(demo) for demo in chosen.values()][:count]
 
     def by_rank(self) -> list[int]:
-        """Return all indices: the first of each group, then the second, and so on."""
-        return [index for rank in zip_longest(*self.groups) for index in rank if index is not None]
+        """Return all indices, the most typical ones first."""
+        return in_turns(self.groups)
 
     def labels_first(self) -> list[int]:
         """Return `by_rank`, with the first demo of each label in front: the list of search version 6."""
@@ -92,6 +92,11 @@ class DemoGroups:
         others = [group for group in self.groups if better.keys().isdisjoint(group)]
         demos = [better.get(index, demo) for index, demo in enumerate(self.demos)]
         return DemoGroups(demos, [*replaced, *others[: max(0, count - len(replaced))]])
+
+
+def in_turns(groups: Sequence[Sequence[int]]) -> list[int]:
+    """Return all indices: the first of each group, then the second, and so on."""
+    return [index for rank in zip_longest(*groups) for index in rank if index is not None]
 
 
 def group_classes(

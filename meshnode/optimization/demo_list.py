@@ -1,7 +1,11 @@
-"""Orders examples so that every prefix resembles the data. Calls no model, and every node finds the same order.
+"""Orders examples into the list whose prefixes are scored. Calls no model, and every node finds the same order.
 
-Each label gets one demo, and further turns follow the labels' weights (Sainte-Laguë). Within a label, or over all free
-answers, the next example is the one whose words the list lacks most (kernel herding; Chen, Welling and Smola 2010).
+Each label gets one demo first. If there are enough examples to choose from, every prefix then resembles the data: the
+turns follow the labels' weights (Sainte-Laguë), and within a label, or over all free answers, the next example is the
+one whose words the list lacks most (kernel herding; Chen, Welling and Smola 2010).
+
+A list that takes most of the examples resembles them anyway, and scored worse in that order. So there the most typical
+examples of each label or topic take equal turns.
 """
 
 from __future__ import annotations
@@ -11,14 +15,31 @@ from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from fractions import Fraction
 
-from meshnode.optimization.demo_groups import Vector, word_vectors, words_of
+from meshnode.optimization.demo_groups import DemoClass, Vector, group_classes, in_turns, word_vectors, words_of
 from meshnode.optimization.demo_labels import DemoLabels
 from meshnode.optimization.held_out import Example
+from meshnode.optimization.ladder import GROUPS
+
+MIN_CHOICE = 2  # examples for each demo, from which on the list is made to resemble them
 
 
 def demo_list(examples: Sequence[Example], labels: DemoLabels, count: int) -> list[int]:
     """Return the indices of up to `count` distinct examples. CPU-bound."""
     classes = labels.classes(examples, random.Random(0))
+    if sum(len(one.members) for one in classes) < MIN_CHOICE * count:
+        return _typical(examples, labels, classes)[:count]
+    return _resembling(examples, labels, classes, count)
+
+
+def _typical(examples: Sequence[Example], labels: DemoLabels, classes: Sequence[DemoClass]) -> list[int]:
+    groups = group_classes(examples, [one for one in classes if one.weight], labels.fields.inputs, GROUPS)
+    ranked = in_turns(groups)
+    first = set(labels.one_of_each(examples, ranked[::-1]).values())
+    last = [index for one in classes if not one.weight for index in one.members]
+    return [*sorted(ranked, key=lambda index: index not in first), *last]
+
+
+def _resembling(examples: Sequence[Example], labels: DemoLabels, classes: Sequence[DemoClass], count: int) -> list[int]:
     turns = []
     for number, one in enumerate(classes):
         for rank in range(min(count, len(one.members))):

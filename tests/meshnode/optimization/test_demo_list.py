@@ -37,6 +37,19 @@ def test_each_label_gets_a_demo_and_further_ones_follow_its_share():
     assert topics_of(demos) == {"most": 47, "some": 16, "few": 1}
 
 
+def test_with_few_examples_the_labels_take_equal_turns_and_doubtful_ones_come_last():
+    counts = {f"topic{number}": 6 + number for number in range(10)}
+    demos = listed(rows_with({"": 3, "tpoic": 1} | counts), 120)
+    assert topics_of(demos[:10]) == dict.fromkeys(counts, 1)
+    assert topics_of(demos[:60]) == dict.fromkeys(counts, 6)
+    assert topics_of(demos[-4:]) == {"": 3, "tpoic": 1}
+
+
+def test_with_few_examples_each_label_comes_before_the_other_topics_of_a_common_one():
+    demos = listed(rows_with({"most": 90, "some": 20, "few": 3}))
+    assert topics_of(demos[:3]).keys() == {"most", "some", "few"}
+
+
 @pytest.mark.parametrize("usual", ["none", ""])
 def test_free_answers_beside_one_usual_answer_keep_their_share(usual):
     demos = listed(rows_with({usual: 120} | {f"name{number}": 1 for number in range(80)}))
