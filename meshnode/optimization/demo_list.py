@@ -11,7 +11,7 @@ examples of each label or topic take equal turns.
 from __future__ import annotations
 
 import random
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from fractions import Fraction
 
@@ -64,20 +64,22 @@ def _vectors(examples: Mapping[int, Example], labels: DemoLabels) -> dict[int, V
 
 def _herded(members: Sequence[int], vectors: Mapping[int, Vector]) -> Iterator[int]:
     """Yield the members. Each brings the mean of the yielded vectors closest to the mean of all."""
+    # Two flat lists for each word are much faster than one of pairs, which are scattered in memory.
     holders = defaultdict(list)
-    total: Counter[str] = Counter()
+    weights = defaultdict(list)
     for index in members:
-        total.update(vectors[index])
         for word, weight in vectors[index].items():
-            holders[word].append((index, weight))
+            holders[word].append(index)
+            weights[word].append(weight)
+    total = {word: sum(own) for word, own in weights.items()}
     like_all = {
         index: sum(weight * total[word] for word, weight in vectors[index].items()) // len(members) for index in members
     }
-    like_chosen = dict.fromkeys(members, 0)
+    like_chosen = [0] * (max(members) + 1)
     for turn in range(1, len(members) + 1):
         *_, best = max((turn * like - like_chosen[index], index) for index, like in like_all.items())
         yield best
         del like_all[best]
         for word, weight in vectors[best].items():
-            for index, other in holders[word]:
+            for index, other in zip(holders[word], weights[word], strict=True):
                 like_chosen[index] += weight * other
