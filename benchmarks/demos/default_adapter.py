@@ -3,7 +3,7 @@
     python -m benchmarks.demos.default_adapter DATA [--tasks trec] [--methods labeled16 auto]
 
 DSPy's default adapter calls SmolLM2-360M through a chat API. Nothing constrains the model's output, and a call that
-DSPy cannot parse scores 0. DATA and the packages are as for `real_model`. Needs about 15 CPU-minutes for each task.
+DSPy cannot parse scores 0. DATA and the packages are as for `real_model`. Needs about 40 CPU-minutes for each task.
 """
 
 from __future__ import annotations

@@ -12,12 +12,12 @@ from __future__ import annotations
 
 import argparse
 import random
-import time
+import timeit
 from collections import defaultdict
 from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
-from statistics import fmean
+from statistics import fmean, median
 
 import dspy
 
@@ -30,14 +30,18 @@ from benchmarks.demos.small_model import SmallModel
 from meshnode.core.serialization import pack
 from meshnode.optimization import ladder
 from meshnode.optimization.data_split import Inputs, take_test
+from meshnode.optimization.demo_fields import DemoFields
+from meshnode.optimization.demo_labels import DemoLabels
+from meshnode.optimization.demo_list import demo_list
 from meshnode.optimization.demos.estimate import TEST_SHARE, held_out_count
 from meshnode.optimization.demos.round_data import RoundData
 from meshnode.optimization.demos.round_spec import FIRST_VERSION, RoundSpec
 from meshnode.optimization.search_space import SEARCH_VERSION
 from meshnode.optimization.search_versions import rules_of
 
-SEEDS = (301, 302, 303)
+SEEDS = {160: (311, 312), 1000: (301, 302)}  # by the most training examples
 TIMED_EXAMPLES = 10_000
+ROUNDS = 5
 
 
 def selection_list(version: int, examples: Sequence[Example], seed: int) -> list[Example]:
@@ -78,6 +82,10 @@ def compare(data: Path, model: SmallModel, tasks: Sequence[str], seeds: Sequence
             print(f"list over {method}: {paired([means['list'][task] - means[method][task] for task in tasks])}")
 
 
+def order(examples: Sequence[Example]) -> list[int]:
+    return demo_list(examples, DemoLabels(examples, DemoFields(["text"], ["answer"])), ladder.TOP)
+
+
 def time_lists(data: Path) -> None:
     """Time short texts with labels, and passages of ten sentences with free answers."""
     rng = random.Random(0)
@@ -86,18 +94,22 @@ def time_lists(data: Path) -> None:
     passages = [(" ".join(rng.sample(sentences, 10)), rng.choice(sentences)) for _ in range(TIMED_EXAMPLES)]
     for name, rows in (("intents", intents), ("passages", passages)):
         examples = [{"text": text, "answer": answer} for text, answer in rows]
-        for method in ("earlier", "list"):
-            started = time.perf_counter()
-            METHODS[method](examples, 0)
-            print(f"{name}, {method}: {time.perf_counter() - started:.2f} s")
+        steps = {
+            "ordering": partial(order, examples),
+            "with the splits": partial(selection_list, SEARCH_VERSION, examples, 0),
+            "the same in 0.8.0": partial(selection_list, FIRST_VERSION, examples, 0),
+        }
+        for step, work in steps.items():
+            seconds = timeit.repeat(work, "import gc; gc.enable()", number=1, repeat=ROUNDS)
+            print(f"{name}, {step}: {median(seconds):.1f} s ({min(seconds):.1f} to {max(seconds):.1f})")
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("data", type=Path)
     parser.add_argument("--tasks", nargs="+", choices=TASKS, default=TASKS)
-    parser.add_argument("--seeds", nargs="+", type=int, default=SEEDS)
-    parser.add_argument("--train", nargs="+", type=int, default=(160, 1000), help="the most training examples")
+    parser.add_argument("--seeds", nargs="+", type=int)
+    parser.add_argument("--train", nargs="+", type=int, default=list(SEEDS), help="the most training examples")
     parser.add_argument("--time", action="store_true")
     options = parser.parse_args()
     if options.time:
@@ -105,7 +117,7 @@ def main() -> None:
         return
     model = SmallModel(options.data / "answers.db", MODEL)
     for train in options.train:
-        compare(options.data, model, options.tasks, options.seeds, train)
+        compare(options.data, model, options.tasks, options.seeds or SEEDS.get(train, SEEDS[1000]), train)
 
 
 if __name__ == "__main__":
