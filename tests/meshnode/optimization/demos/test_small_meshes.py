@@ -31,7 +31,8 @@ async def test_two_nodes_decide_and_the_output_is_a_proof_and_a_state(nodes: Nod
     assert (done.json["decided"], done.json["fault_tolerance"]) == ("mesh", "crash-tolerant")
     runs = sum(node.health()["workers"]["done"] for node in (one, two)) - 1  # one task only describes the program
     estimate = estimated_runs(24, 2, 4)
-    labels, first_line, *_ = done.err.splitlines()
+    first_line, *later_lines = done.err.splitlines()
+    [labels] = [line for line in later_lines if "different values" in line]
     assert labels.startswith("warning: 'answer' has 5 different values, so at least 1 of them get no demo; -k auto ")
     assert first_line.startswith(f"estimate: up to {estimate} program runs on 2 ")
     assert estimate / 3 < runs <= estimate
