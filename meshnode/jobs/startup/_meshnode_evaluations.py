@@ -7,6 +7,7 @@ remove it, and the calls of modules and models stay on their faster path without
 from __future__ import annotations
 
 import functools
+import gc
 import json
 import os
 import sys
@@ -15,11 +16,17 @@ import time
 import traceback
 from collections.abc import Callable, Iterable
 from contextlib import suppress
+from types import FrameType
 from typing import Any
 
 FILE = "_MESHNODE_JOB_EVALUATIONS"  # the variable that names the file to append reports to
 MAX_REPORT_BYTES = 1 << 20
 OPTIMIZING = b"optimizing"  # a line that says that the evaluations so far precede an optimizer
+
+_collector_lock = threading.RLock()  # held while the garbage collector is paused
+os.register_at_fork(
+    before=_collector_lock.acquire, after_in_parent=_collector_lock.release, after_in_child=_collector_lock.release
+)
 
 
 class EvaluationObserver:
@@ -79,13 +86,25 @@ def _prompts(modules: Iterable[tuple[str, Any]]) -> set[object]:
 def _is_optimizing() -> bool:
     """Whether this thread or the main one is in an optimizer, which may discard the program that it evaluates."""
     base = getattr(sys.modules.get("dspy.teleprompt"), "Teleprompter", ())
-    for frame in (sys._getframe(), sys._current_frames().get(threading.main_thread().ident or 0)):
+    for frame in (sys._getframe(), _main_frame()):
         for one, _ in traceback.walk_stack(frame) if frame else ():
             if str(one.f_globals.get("__name__")).startswith(("dspy.teleprompt.", "gepa.")):
                 return True
             if one.f_code.co_name == "compile" and isinstance(one.f_locals.get("self"), base):
                 return True
     return False
+
+
+def _main_frame() -> FrameType | None:
+    """Return the main thread's frame. In Python 3.11, a garbage collection meanwhile can deadlock (gh-106883)."""
+    with _collector_lock:
+        was_enabled = gc.isenabled()
+        gc.disable()
+        try:
+            return sys._current_frames().get(threading.main_thread().ident or 0)
+        finally:
+            if was_enabled:
+                gc.enable()
 
 
 def _encode(report: dict[str, Any]) -> bytes:

@@ -1,6 +1,8 @@
 """A job's score is its script's own, or none."""
 
 import json
+import subprocess
+import sys
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -53,6 +55,41 @@ def test_an_optimizers_evaluations_are_marked_also_in_its_threads():
     Search().compile()
     evaluate()
     assert [json.loads(one)["is_candidate"] for one in reports] == [True, True, False]
+
+
+COLLECTING_WHILE_THREADS_START = """
+import faulthandler, gc, threading, time
+from meshnode.jobs.startup._meshnode_evaluations import _is_optimizing
+
+class Connection:
+    def __init__(self):
+        self.cycle = self
+
+    def __del__(self):
+        time.sleep(0.001)  # releases the GIL, as closing a socket does
+
+def ask():
+    for allocations in range(200):
+        gc.collect(0)
+        Connection()
+        gc.set_threshold(1 + allocations % 20)
+        assert not _is_optimizing()
+
+faulthandler.dump_traceback_later(60, exit=True)
+askers = [threading.Thread(target=ask) for _ in range(2)]
+for asker in askers:
+    asker.start()
+while any(asker.is_alive() for asker in askers):
+    other = threading.Thread()
+    other.start()
+    other.join()
+assert gc.isenabled()
+"""
+
+
+def test_looking_for_an_optimizer_does_not_deadlock_with_the_garbage_collector():
+    done = subprocess.run([sys.executable, "-c", COLLECTING_WHILE_THREADS_START], capture_output=True, check=False)
+    assert (done.returncode, done.stderr) == (0, b"")
 
 
 @pytest.mark.parametrize(
