@@ -104,6 +104,8 @@ def test_programs_of_every_shape_score_in_plain_dspy_what_was_reported(tmp_path,
             assert counts[name] == 3 if k == "3" else counts[name] > 0, done.stderr
             needs_teacher = k == "3" or name not in ("predict", "typed")
             assert any(chosen["traces"]) == needs_teacher, "runs became demos"
+            if name == "two":  # its first step has no label, so it shows only the demos that are runs
+                first_step_demos = sum(map(bool, chosen["traces"]))
             assert "only" not in chosen["warning"]
             files[name] = re.search(r'program\.load\("(.+)"\)', done.stderr)[1]
             reported[name] = chosen["held_out"]["score"]
@@ -115,7 +117,7 @@ def test_programs_of_every_shape_score_in_plain_dspy_what_was_reported(tmp_path,
         script = [sys.executable, "programs.py", json.dumps(files)]
         assert json.loads(subprocess.check_output(script, cwd=tmp_path)) == reported
         assert set(model.prompts) <= scored
-        assert set(map(demos_in, model.prompts)) == set(counts.values())
+        assert set(map(demos_in, model.prompts)) == {*counts.values(), first_step_demos}
 
         for name, file in files.items():
             assert "runs version 1" in command(f"promote {name} {name}.json --node n0").stdout
