@@ -60,8 +60,11 @@ class DemoLabels:
         self.lists: list[str] = []
         self.counts: Counter[Tag] = Counter()
         self._pooled: dict[Tag, str] = {}
+        self._sparse: list[str] = []
         for name in fields.outputs:
             counts = Counter(value for example in distinct for value in values_of(example.get(name)))
+            if name in fields.choices and 2 * list(counts.values()).count(1) > counts.total():
+                self._sparse.append(name)  # without choices, such values may be free answers
             if _are_labels(counts):
                 self.names.append(name)
                 if counts.total() > len(distinct):
@@ -129,12 +132,17 @@ class DemoLabels:
         return [*added, *head, *displaced, *(index for index in order[size:] if index not in moved)]
 
     def warnings(self) -> list[str]:
-        """Return a warning for each output with blank labels, and for each with a few rare or invalid ones."""
+        """Return a warning for each output with blank labels, a few rare or invalid ones, or mostly unique ones."""
         found = [
             f"{name!r} is blank in {count} of {self._sizes.total()} distinct examples, which are scored like the "
             "others; remove them, unless blank is the right answer"
             for name, count in self._blanks.items()
             if count
+        ]
+        found += [
+            f"most examples are the only one with their value of {name!r}, so a tested label rarely has a demo and the "
+            "scores may be too low; add examples of each label"
+            for name in self._sparse
         ]
         for name in self.names:
             values = [

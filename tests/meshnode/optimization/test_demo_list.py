@@ -38,7 +38,7 @@ def test_each_label_gets_a_demo_and_further_ones_follow_its_share():
 
 
 def test_with_few_examples_the_labels_take_equal_turns_and_doubtful_ones_come_last():
-    counts = {f"topic{number}": 6 + number for number in range(10)}
+    counts = {f"topic{number}": 6 + number for number in range(9)} | {"most": 26}
     demos = listed(rows_with({"": 3, "tpoic": 1} | counts), 120)
     assert topics_of(demos[:10]) == dict.fromkeys(counts, 1)
     assert topics_of(demos[:60]) == dict.fromkeys(counts, 6)
@@ -54,6 +54,14 @@ def test_with_few_examples_each_label_comes_before_the_other_topics_of_a_common_
 def test_free_answers_beside_one_usual_answer_keep_their_share(usual):
     demos = listed(rows_with({usual: 120} | {f"name{number}": 1 for number in range(80)}))
     assert topics_of(demos)[usual] == 38
+
+
+@pytest.mark.parametrize(("each", "has_choices", "warns"), [(1, True, True), (3, True, False), (1, False, False)])
+def test_choices_with_one_example_each_warn(each, has_choices, warns):
+    counts = {f"topic{number}": each for number in range(40)}
+    fields = DemoFields(["text"], ["topic"], choices={"topic": [*counts]} if has_choices else {})
+    warnings = DemoLabels(rows_with(counts), fields).warnings()
+    assert ["may be too low" in warning for warning in warnings] == [True] * warns
 
 
 def test_free_answers_follow_the_subjects_of_their_texts():
