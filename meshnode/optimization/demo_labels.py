@@ -31,7 +31,7 @@ RARE_FACTOR = 3
 MIN_POOLED_SHARE = 0.1  # of the examples; so many blank or rare labels are part of the task
 CHANCE = 6  # variances within which two counts are equal: about 2.5 standard deviations
 MIN_SAMPLE = 8  # of each class, in a large data set
-NAMED_VALUES = 3  # in a warning
+NAMED_VALUES = 8  # in a warning
 SCORED_PER_CLASS = 3  # as many as end a race
 
 
@@ -95,6 +95,11 @@ class DemoLabels:
         """Return whether a tag is neither very rare nor invalid."""
         return tag not in self._pooled
 
+    def misleads(self, example: Example) -> bool:
+        """Return whether an example's label is invalid, or blank where few are."""
+        name = self.class_of(example)
+        return name in (INVALID, BLANK) and name not in self._weights
+
     def classes(self, examples: Sequence[Example], rng: random.Random) -> list[DemoClass]:
         """Return the classes of the distinct ones among these examples, in random order. Large ones are sampled."""
         members = defaultdict(list)
@@ -140,8 +145,8 @@ class DemoLabels:
             if count
         ]
         found += [
-            f"most examples are the only one with their value of {name!r}, so a tested label rarely has a demo and the "
-            "scores may be too low; add examples of each label"
+            f"most examples are the only one with their value of {name!r}, so a tested label rarely has a demo; the "
+            "scores may be too low, and `auto` may choose too few demos or none; add examples of each label"
             for name in self._sparse
         ]
         for name in self.names:

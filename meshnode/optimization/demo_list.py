@@ -24,8 +24,11 @@ MIN_CHOICE = 2  # examples for each demo, from which on the list is made to rese
 
 
 def demo_list(examples: Sequence[Example], labels: DemoLabels, count: int) -> list[int]:
-    """Return the indices of up to `count` distinct examples. CPU-bound."""
+    """Return the indices of up to `count` distinct examples, without misleading ones unless all are. CPU-bound."""
     classes = labels.classes(examples, random.Random(0))
+    sound = [one for one in classes if not labels.misleads(examples[one.members[0]])]
+    if sound:
+        classes = sound
     if sum(len(one.members) for one in classes) < MIN_CHOICE * count:
         return _typical(examples, labels, classes)[:count]
     return _resembling(examples, labels, classes, count)

@@ -35,11 +35,12 @@ def untested_labels(labels: DemoLabels, demos: Sequence[Mapping[str, Any]]) -> s
     field, counts = _label_counts(labels)
     parts = [part for demo in demos for part in (demo, *demo.values()) if isinstance(part, Mapping)]
     shown = {value for part in parts for value in values_of(part.get(field))}
-    lacking = [value for value, _ in counts.most_common() if value not in shown and labels.is_usual(Tag(field, value))]
+    usual = [value for value, _ in counts.most_common() if labels.is_usual(Tag(field, value))]
+    lacking = [value for value in usual if value not in shown]
     if not (shown and lacking) or sum(counts[value] - 1 for value in lacking) >= MIN_EVIDENCE:
         return ""
     return (
-        f"the demos lack {len(lacking)} of the {len(counts)} values of {field!r} ({some_of(lacking)}); "
+        f"the demos lack {len(lacking)} of the {len(usual)} values of {field!r} ({some_of(lacking)}); "
         "give more examples of them, so that the scores show whether they need a demo"
     )
 

@@ -37,12 +37,18 @@ def test_each_label_gets_a_demo_and_further_ones_follow_its_share():
     assert topics_of(demos) == {"most": 47, "some": 16, "few": 1}
 
 
-def test_with_few_examples_the_labels_take_equal_turns_and_doubtful_ones_come_last():
+def test_with_few_examples_the_labels_take_equal_turns_and_a_very_rare_one_comes_last():
     counts = {f"topic{number}": 6 + number for number in range(9)} | {"most": 26}
-    demos = listed(rows_with({"": 3, "tpoic": 1} | counts), 120)
+    demos = listed(rows_with({"tpoic": 1} | counts), 120)
     assert topics_of(demos[:10]) == dict.fromkeys(counts, 1)
     assert topics_of(demos[:60]) == dict.fromkeys(counts, 6)
-    assert topics_of(demos[-4:]) == {"": 3, "tpoic": 1}
+    assert demos[-1]["topic"] == "tpoic"
+
+
+def test_blank_and_invalid_labels_never_fill_up_the_list():
+    rows = rows_with({"": 2, "yes ": 1, "maybe": 1, "yes": 20, "no": 20})
+    demos = listed(rows, 44, DemoFields(["text"], ["topic"], choices={"topic": ["yes", "no"]}))
+    assert topics_of(demos).keys() == {"yes", "no"}
 
 
 def test_with_few_examples_each_label_comes_before_the_other_topics_of_a_common_one():
@@ -88,13 +94,14 @@ def test_a_blank_beside_other_labels_comes_last_but_an_empty_list_is_a_label():
 
 
 @pytest.mark.parametrize("seed", range(30))
-def test_any_values_give_as_many_distinct_examples_as_there_are(seed):
+def test_any_values_give_as_many_sound_examples_as_there_are(seed):
     rng = random.Random(seed)
     values = [None, "", " ", "a", "A", "[", "['a', 'b']", [], ["a", None], [["a"]], {"a": 1}, 0, 1.5, True, "\ud83d"]
     rows = [{name: rng.choice(values) for name in rng.sample(["text", "topic", "x"], 2)} for _ in range(seed * 3 + 1)]
     labels = DemoLabels(rows, FIELDS)
     indexes = demo_list(rows, labels, 64)
-    assert len(set(indexes)) == len(indexes) == min(64, len(set(map(repr, rows))))
+    sound = [row for row in rows if not labels.misleads(row)]
+    assert len(set(indexes)) == len(indexes) == min(64, len(set(map(repr, sound or rows))))
     assert len(labels.groups(rows, 4)) >= min(4, len(indexes))
     assert sorted(labels.with_every_class(rows, range(len(rows)), 10)) == list(range(len(rows)))
 

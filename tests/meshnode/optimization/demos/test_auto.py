@@ -185,7 +185,8 @@ def test_labels_that_are_too_rare_to_be_scored_are_reported_if_they_get_no_demo(
 
 def test_a_label_whose_only_examples_are_held_out_is_reported():
     train = labeled(120, 4)
-    labels = labels_of([*train, *({"text": f"note {number}", "answer": "rare"} for number in range(3))])
+    others = [{"text": f"note {number}", "answer": name} for number, name in enumerate(["rare"] * 3 + ["typo"])]
+    labels = labels_of([*train, *others])
     assert "lack 1 of the 5 values of 'answer' ('rare')" in untested_labels(labels, train[:64])
 
 
