@@ -14,7 +14,7 @@ FULL_DEMO := $(BIN)/python -m examples.demo --full --nodes 5
 # module, which takes two thirds of a node's startup time.
 export PYTHONDONTWRITEBYTECODE :=
 
-.PHONY: demo demo-full demo-llm llm install pins test stalls acceptance slow-tests scenarios upgrades release-check clients install-clients replay docker-test deploy-test docs seeds chaos lint ruff spelling mypy bench soak clean
+.PHONY: demo demo-full demo-llm llm install pins test stalls acceptance slow-tests scenarios exhaustive release-check clients install-clients replay docker-test deploy-test docs seeds chaos lint ruff spelling mypy bench soak clean
 
 demo: $(DEMO_READY)  ## a variable, a demo selection and a DSPy job on a mesh whose nodes are killed, in about a minute
 	$(BIN)/python -m examples.demo
@@ -51,17 +51,17 @@ test: $(READY)  ## the test suite, on 2 cores in about 5 minutes
 acceptance: slow-tests scenarios  ## the tests marked slow, and long scenarios with real processes
 
 slow-tests: $(READY)
-	$(PYTEST) -n 3 -m "slow and not soak and not docker" $(SUITE) $(ARGS)
+	$(PYTEST) -n 3 -m "slow and not exhaustive and not soak and not docker" $(SUITE) $(ARGS)
 
 # This test fills every core by itself. Other tests would deschedule its nodes, which rightly causes an election.
 FLOOD := tests/acceptance/faults/test_flood.py
 
 scenarios: $(READY)
-	$(PYTEST) -n 3 -m "not soak" --ignore $(FLOOD) tests/acceptance tests/netns
+	$(PYTEST) -n 3 -m "not exhaustive and not soak" --ignore $(FLOOD) tests/acceptance tests/netns
 	$(BIN)/python -m pytest $(FLOOD)
 
-upgrades: $(READY)  ## a rolling upgrade from each release; `make acceptance` has only the previous one
-	UPGRADE_FROM=all $(BIN)/python -m pytest -n 2 --dist load tests/acceptance/test_rolling_upgrade.py -k upgrade_from
+exhaustive: $(READY)  ## the variants that `make acceptance` leaves out, such as a rolling upgrade from each release
+	$(PYTEST) -n 3 -m exhaustive $(ARGS)
 
 stalls: $(READY)  ## the changed test files, five times with a stalling event loop: make stalls BASE=HEAD~3
 	BASE=$(BASE) sh .ci/stalls $(BIN)/python $(TESTS)

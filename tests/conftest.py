@@ -91,11 +91,12 @@ LONG = (
     "tests/acceptance/runs/",
     *(
         f"tests/acceptance/test_{name}.py"
-        for name in ("replay", "demo", "disturbed_run", "runs_dashboard", "rolling_upgrade", "job_checkpoints")
+        for name in ("replay", "demo", "runs_dashboard", "rolling_upgrade", "job_checkpoints")
     ),
     "tests/meshnode/optimization/demos/",
     "tests/compatibility/",
     "tests/netns/",
+    "tests/acceptance/test_disturbed_run.py",  # its rows time out after 8 s, so it follows the tests that fill the CPU
     "tests/e2e/",
     "tests/examples/",
     "tests/meshnode/cli/",
@@ -104,6 +105,8 @@ LONG = (
 )
 #: Directories whose tests are short and never wait. They run last, so that no core is idle at the end.
 SHORT = ("tests/consensus/", "tests/meshnode/core/", "tests/meshnode/evaluation/datasets/", "tests/meshnode/storage/")
+#: Of a matrix, `make acceptance` runs every third slow case.
+MATRIX_STEP = 3
 
 
 def unit_of(nodeid: str) -> str:
@@ -164,14 +167,25 @@ def pytest_collection() -> Generator[None, Any, Any]:
         gc.enable()
 
 
-@pytest.hookimpl(tryfirst=True)  # before `-m` selects
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+def _defer_cases(items: list[pytest.Item]) -> None:
+    """Apply the markers `sweep` and `matrix`, which leave most cases of a test to a later target."""
     sweeps = set()
+    slow_cases: Counter[str] = Counter()
     for item in items:
+        function = item.nodeid.partition("[")[0]
         if item.get_closest_marker("sweep"):
-            if (function := item.nodeid.partition("[")[0]) in sweeps:
+            if function in sweeps:
                 item.add_marker(pytest.mark.slow)
             sweeps.add(function)
+        if item.get_closest_marker("matrix") and item.get_closest_marker("slow"):
+            if slow_cases[function] % MATRIX_STEP:
+                item.add_marker(pytest.mark.exhaustive)
+            slow_cases[function] += 1
+
+
+@pytest.hookimpl(tryfirst=True)  # before `-m` selects
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    _defer_cases(items)
     for item in items:  # a generous timeout; each wait also has its own deadline
         if MULTI_PROCESS & set(item.path.parts) and item.get_closest_marker("timeout") is None:
             item.add_marker(pytest.mark.timeout(600))

@@ -155,7 +155,7 @@ async def test_geminis_own_api_goes_through_the_gateway_and_is_priced(job: Job) 
     assert [(row.prediction["output"], row.account.uses[0].money) for row in rows] == [(TEXT, 7700)] * 3
 
 
-@pytest.mark.parametrize("engine", ["auto", "litellm"])
+@pytest.mark.parametrize("engine", ["auto", pytest.param("litellm", marks=pytest.mark.exhaustive)])
 async def test_equal_dspy_requests_share_or_sample_as_intended_and_replay(job: Job, engine: str) -> None:  # noqa: F811
     first, _ = await job.output(EQUAL_REQUESTS, engine)
     again, gateway = await job.output(EQUAL_REQUESTS, engine)
@@ -164,7 +164,9 @@ async def test_equal_dspy_requests_share_or_sample_as_intended_and_replay(job: J
     assert (gateway.report.replayed, gateway.report.requested) == (26, 0)
 
 
-@pytest.mark.parametrize("optimizer", ["gepa", "mipro", "simba", "search"])
+@pytest.mark.parametrize(
+    "optimizer", ["gepa", *(pytest.param(name, marks=pytest.mark.exhaustive) for name in ("mipro", "simba", "search"))]
+)
 async def test_a_killed_optimizer_pays_for_nothing_twice(vendor_job: Job, optimizer: str) -> None:
     async def respond(request: RecordedRequest, write: Write) -> None:
         await asyncio.sleep(random.random() * 0.02)

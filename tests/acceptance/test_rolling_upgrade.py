@@ -1,7 +1,6 @@
 """Rolling upgrades to the current code, under load from clients of earlier releases."""
 
 import json
-import os
 import subprocess
 from contextlib import closing
 
@@ -16,7 +15,7 @@ from tests.support.waiting import have_voters, wait_until
 pytestmark = pytest.mark.timeout(600)  # starts many processes in sequence, which is slow under load
 
 NODES = 3
-UPGRADE_FROM = RELEASES if os.environ.get("UPGRADE_FROM") == "all" else RELEASES[-1:]
+UPGRADE_FROM = [*(pytest.param(release, marks=pytest.mark.exhaustive) for release in RELEASES[:-1]), RELEASES[-1]]
 # Today's code runs beside each release, and takes over a data directory from each.
 STEPS = ((0, "e4b05fb"), (1, "today"), (2, "d75d012"), (0, "093d67c"), (2, "today"), (0, "today"))
 NEED_FOUR_VALIDATORS = RELEASES[:3]  # unless an upgraded node happens to coordinate the selection
@@ -108,6 +107,7 @@ class Driver:
         assert set(report["scores"]) == {100.0}
 
 
+@pytest.mark.exhaustive
 def test_nothing_is_lost_repeated_or_refused_while_nodes_are_upgraded(tmp_path):
     with closing(Mesh(tmp_path)) as mesh:
         servers = Servers(mesh, RELEASES[0])

@@ -81,6 +81,7 @@ def test_used_up_budget(world):
     finish(world)
 
 
+@pytest.mark.exhaustive
 def test_one_node_restarts(world):
     start_all(world, AMPLE_CENTS)
     with world.fault("kill", leader := world.cluster.leader()):

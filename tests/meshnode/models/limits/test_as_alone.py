@@ -215,12 +215,14 @@ async def observe_gateway(cell, vendor, client, budget_usd):
     return seen
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("cell", CELLS)
 async def test_the_budget_of_exec_changes_nothing(cell, vendor, clients):
     alone = await observe(cell, vendor, clients())
     assert_same(cell, alone, await observe(cell, vendor, clients(cell.budget_usd)))
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("cell", CELLS)
 async def test_the_budget_of_a_gateway_model_changes_nothing(cell, vendor, clients):
     if cell.api == "gemini":  # a node serves Gemini only in translation, so its client cannot run alone

@@ -15,7 +15,11 @@ from meshnode.errors import InvalidInput
 from tests.meshnode.integrations.dspy.as_alone.conftest import TOKEN
 from tests.meshnode.integrations.dspy.as_alone.shapes import ROWS, SHAPES, as_in_dspy, build, examples, rows
 
-pytestmark = [pytest.mark.xdist_group("shapes"), pytest.mark.filterwarnings("ignore::DeprecationWarning")]
+pytestmark = [
+    pytest.mark.matrix,
+    pytest.mark.xdist_group("shapes"),
+    pytest.mark.filterwarnings("ignore::DeprecationWarning"),
+]
 
 METRIC = "as_in_dspy"
 QUICK = ("image", "two_steps")
