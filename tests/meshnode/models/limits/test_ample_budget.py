@@ -17,6 +17,7 @@ from tests.support.waiting import until
 
 LONGEST, PROMPT_TOKENS = 64_000, 10
 INPUT_USD, OUTPUT_USD = 3e-6, 15e-6
+PATIENT = "lan"  # with "local", busy nodes that share one event loop can seem dead, and requests are sent again
 
 
 def limit_of(body):
@@ -109,7 +110,7 @@ async def ask(node, needed, *, run="r", **fields):
 )
 async def test_all_requests_run_together_and_nothing_is_paid_twice(vendor, hosts, threads, fields):
     lengths = [4000, 200, 200] * 3 + [200] * (threads - 9)
-    async with mesh(*[vendor.models] * hosts) as nodes:
+    async with mesh(*[vendor.models] * hosts, gossip_profile=PATIENT) as nodes:
         await set_budget(nodes, (20 if threads <= 32 else 40) * cost(lengths))
         vendor.is_open.clear()
         answers = asyncio.gather(*(ask(nodes[at % hosts], one, **fields) for at, one in enumerate(lengths)))
@@ -314,7 +315,7 @@ async def test_the_leases_of_other_nodes_lower_nothing_that_fits(vendor):
     async def thread(node):
         return [await ask(node, 20) for _ in range(10)]
 
-    async with mesh(*[vendor.models] * 5) as nodes:
+    async with mesh(*[vendor.models] * 5, gossip_profile=PATIENT) as nodes:
         await set_budget(nodes, 90)
         await asyncio.gather(*(thread(node) for node in nodes for _ in range(4)))
     assert vendor.limits == [LONGEST] * 200
