@@ -98,7 +98,9 @@ def test_only_an_ambiguous_use_warns(source, mesh, tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.timeout(600)  # about 500 evaluations in sequence
-@pytest.mark.parametrize("release", [pytest.param("38d8a14", marks=pytest.mark.exhaustive), "f899c65"])
+@pytest.mark.parametrize(
+    "release", [*(pytest.param(one, marks=pytest.mark.exhaustive) for one in list(CHANGED)[:-1]), list(CHANGED)[-1]]
+)
 def test_a_style_that_worked_in_a_release_still_works(release, mesh, tmp_path):
     with node_of(release, tmp_path) as (processes, seed):
         client = processes.run(release, "-m", "metric_styles.score", seed, stdout=subprocess.PIPE)
