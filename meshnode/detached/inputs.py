@@ -76,7 +76,7 @@ async def without_originals(options: Part, chunks: list[tuple[Part, int]]) -> li
     if not any(ORIGINAL.encode() in part.data for part in (options, *(part for part, _ in chunks))):
         return [options, *chunks]
     decoded = decode_options(options)
-    decoded |= {name: await read_all(decoded[name]) for name in ("train", "test") if decoded.get(name)}
+    decoded |= {name: await read_all(decoded[name]) for name in ("train", "val", "test") if decoded.get(name)}
     examples = [unpack(one) for part, _ in chunks for one in msgspec.msgpack.decode(part.data)]
     return [encode_options(decoded), *[one async for one in encode_examples(examples)]]
 

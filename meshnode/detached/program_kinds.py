@@ -41,11 +41,13 @@ from meshnode.optimization.base_state import default_base
 from meshnode.optimization.demos import RoundProgress, Selection
 from meshnode.optimization.demos import request as selection
 from meshnode.optimization.demos.coordinator import BOUNDED_FORMAT, outdated
+from meshnode.optimization.demos.given_data import GivenData
 from meshnode.optimization.demos.progress import plain
 from meshnode.optimization.demos.selection_run import summary_of
 from meshnode.optimization.options import DetachedOptimizeOptions
 from meshnode.optimization.request import MAX_TRIALS
 from meshnode.optimization.results import OptimizationProgress, OptimizationResult
+from meshnode.optimization.run_version import OWN_TEACHER_LEVEL, older_nodes, require_upgraded
 from meshnode.optimization.search_space import SEARCH_VERSION
 from meshnode.optimization.state_precheck import BuildOnly
 from meshnode.storage.copies import Part
@@ -113,15 +115,15 @@ async def _prepare_optimization(engine: Engine, submission: Submission) -> Prepa
     request = optimization.optimization_request(program, options)
     if not request.retrieve:
         options.pop("retrieve", None)  # earlier releases reject it
+    if request.teaching is None:
+        options.pop("teacher", None)  # likewise
     version = _search_version(submission.placement, options)
     # The base is stored, because the promotion may be rolled back before a failover.
     base = await default_base(mesh, program, None, None) if request.base is None else request.base
     options |= {"base": base, "instructions": list(request.instructions), "variables": request.variables}
     if "models" in options:
         options["models"] = list(request.models)
-    for name, data in (("train", request.train), ("test", request.test)):
-        if data is not None:
-            options[name] = list(map(inputs.stored_form(mesh), await read_all(data)))
+    options |= await _stored_sets(mesh, train=request.train, test=request.test)
     stored = _encode(options)
     await _check_program(submission, request.metric, to_json(base) if base else None, request.tags)
     # The request and the examples are validated and hashed in the form that the owner will read.
@@ -168,11 +170,24 @@ async def _prepare_selection(engine: Engine, submission: Submission) -> Prepared
         raise InvalidInput(
             f"{older[0].name} could not take over a detached selection with {newer}; upgrade it, or run attached"
         )
-    stored = _encode(options | {"state": request.state, "weights": to_builtins(request.weights)})
+    for name in ("teacher", "val", "test", "base"):
+        if options.get(name) is None:
+            options.pop(name, None)  # earlier releases reject it
+        else:
+            require_upgraded(mesh, "a teacher, given splits or a base")
+    options |= await _stored_sets(mesh, val=request.val, test=request.test)
+    options["base" if request.is_base_given else "state"] = request.state
+    stored = _encode(options | {"weights": to_builtins(request.weights)})
+    as_stored = inputs.decode_options(stored)
     async with warming_up(mesh, program, request.tags):  # every one of them will validate
         await _check_program(submission, request.metric, request.state or b'{"demos":[]}', request.tags)
         examples = await _as_stored(submission.examples)
-        prepared = await selection.prepare(mesh, program, examples, request)
+        data = await GivenData.read(examples, as_stored.get("val"), as_stored.get("test"))
+        prepared = await selection.prepare(mesh, program, data, request)
+    unable = older_nodes(mesh, OWN_TEACHER_LEVEL)
+    if unable and prepared.details.get(selection.HAS_BASE):  # they could take it over, and would test it otherwise
+        warn(f"the result will replace the program's demos even if it is worse; upgrade {', '.join(unable)}")
+        prepared = replace(prepared, details={**prepared.details, selection.HAS_BASE: None, optimization.SEEN: None})
     pinned = {PINNED: await Pins(mesh, engine.variables).variables()}
     return PreparedSubmission(prepared, stored, examples, request.budget_usd, total=100, settings=pinned)
 
@@ -211,6 +226,12 @@ def _encode(options: Mapping[str, Any]) -> Part:
             if name not in ("name", "total", "budget_usd")
         }
     )
+
+
+async def _stored_sets(mesh: Mesh, **sets: Examples | None) -> dict[str, list[dict[str, Any]]]:
+    """Return the options that are examples, if they are given, in their stored form."""
+    form = inputs.stored_form(mesh)
+    return {name: list(map(form, await read_all(data))) for name, data in sets.items() if data is not None}
 
 
 async def _as_stored(examples: Examples) -> list[Any]:

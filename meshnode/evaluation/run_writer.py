@@ -38,7 +38,7 @@ Durability: TypeAlias = Literal["each_row", "background"]
 #: Errors that indicate an invalid request, which a retry cannot fix.
 REFUSED = (AppError, InvalidInput, TooLarge, UnknownMethod)
 #: Settings that are stored only if set, and must match all the same.
-_OMITTED = {METRICS: None, LABELS: None, "model": None}
+_OMITTED = {METRICS: None, LABELS: None, "model": None, "teacher": None, "val": None, "test": None}
 
 
 class OpenRun:

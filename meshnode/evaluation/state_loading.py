@@ -41,6 +41,8 @@ def state_as_json(given: Any) -> bytes:
     if not any(mark in data for mark in _MARKS):
         return data
     content = _object(data, "the state")
+    if _is_selection(content) and content.get("kept_base"):  # the JSON of a `Selection`
+        return to_json(_notes(content).base)
     if _is_selection(content):
         notes = _notes_in(content, SELECTION) or _notes(content)
         state = {**notes.base, "demos": _selected_demos(content, data)}

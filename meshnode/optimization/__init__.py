@@ -10,6 +10,7 @@
     demos                    demo selection, in which the nodes vote on the result
     typed_demos              has a worker write examples as DSPy saves them
     teacher                  collects demos for the predictors that the examples have no labels for
+    teaching, teacher_check  a teacher that the user has chosen: how often it runs; whether it works, and its price
     teacher_demos            keeps a partly right run from replacing a label
     verdict                  chooses a search's result from its trials and tests
     cost_rules, tradeoff     races that weigh cost; the table of score against cost

@@ -51,6 +51,8 @@ def divide(
         _require_two(examples)
     elif shown:
         warn(f"left out {counted(len(shown), 'example')} that the base has among its demos")
+    if needs_train and train is not None:
+        warn_of_overlap(pool, train, inputs)
     half, test = len(examples) // 2, list[Example]()
     if given_test is None:
         most = half - options.max_demos if is_halved else half
@@ -65,8 +67,7 @@ def divide(
         train += shown
     if given_test is None:
         return pool, train or [], unseen(test, ())
-    used = [*examples, *retrieved, *(train or ()), *(one for one in given_test if inputs.key(one) in inputs.seen)]
-    return pool, train or [], unseen_part(given_test, used, inputs)
+    return pool, train or [], unseen_part(given_test, [*examples, *retrieved, *(train or ())], inputs)
 
 
 def by_labels(
@@ -116,7 +117,9 @@ def divide_by_rows(
 
 
 def unseen_part(given: Sequence[Example], used: Sequence[Example], inputs: Inputs | None) -> list[Example]:
-    """Return the given test examples that are not among `used`. Warns of the others, or raises InvalidInput."""
+    """Return the given test examples that are neither `used` nor demos of the base. Warns, or raises InvalidInput."""
+    if inputs is not None:
+        used = [*used, *(one for one in given if inputs.key(one) in inputs.seen)]
     if not (test := unseen(given, used, None if inputs is None else inputs.key)):
         raise InvalidInput("the test set has no example that the search does not use; give separate examples")
     if len(test) < len(given):
@@ -127,6 +130,16 @@ def unseen_part(given: Sequence[Example], used: Sequence[Example], inputs: Input
             "score may be too high; remove them"
         )
     return test
+
+
+def warn_of_overlap(scored: Sequence[Example], train: Sequence[Example], inputs: Inputs) -> None:
+    """Warn if a train set that the user has given shares inputs with the scoring set."""
+    shared = len(scored) - len(unseen(scored, train, inputs.group))
+    if shared:
+        warn(
+            f"{shared} of {len(scored)} scoring examples overlap with the train set, as copies or near-copies, so the "
+            "search may favor demos that give their answers away; give separate examples"
+        )
 
 
 def _require_two(examples: Sequence[Example]) -> None:

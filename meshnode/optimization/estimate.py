@@ -25,7 +25,7 @@ from meshnode.optimization.request import OptimizationRequest, PreparedSearch, m
 from meshnode.optimization.search_space import State
 from meshnode.optimization.state_precheck import predictors_of
 from meshnode.optimization.strategies import Overhead
-from meshnode.optimization.teacher import Teacher
+from meshnode.optimization.teacher import Teacher, teacher_for
 from meshnode.programs.adapters import Predictor
 from meshnode.programs.nearest_demos import demo_count
 from meshnode.programs.state_validation import MODEL
@@ -103,13 +103,21 @@ def _estimate(
         notes.append("the budget is not counted; if it is too small for this, the search uses fewer examples")
     if search.sizes is None and space.teaches_first:
         states, others, overhead = _plan(search._replace(max_trials=search.max_trials - 1), rng)
-        overhead = overhead._replace(program_runs=overhead.program_runs + len(Teacher(space, request.options).indexes))
     elif search.sizes is None:
         states, others, overhead = _plan(search, rng)
     else:
         states, others, overhead = _plan_with_sizes(search, search.sizes, request, rng)
         notes.append("every number of demos is taken to fit the model's context, and later trials to use the largest")
     requests = [[_request(one, state, lengths, demo_lengths) for one in predictors] for state in states]
+    taught = _teacher_runs(search, request)
+    of_teacher: list[_Request] = []
+    if space.teaching is None:  # its runs cost about as much as a candidate's
+        overhead = overhead._replace(program_runs=overhead.program_runs + taught[1])
+        taught = 0, 0
+    else:
+        teacher = teacher_for(space, Teacher(space, request.options).indexes)
+        of_teacher = [_request(one, teacher.state, lengths, _lengths(space.demos, rng)) for one in predictors]
+        notes.append(f"{taught[0]} to {taught[1]} of the runs are those of the teacher, {space.teaching.model}")
     # An example is shown with the program's outputs and the current instructions.
     outputs, texts = fmean(one.completion_tokens for one in requests[0]), len(str(space.base.get("instructions", "")))
     shown = overhead.examples_shown * (sum(demo_lengths.values()) / CHARACTERS_PER_TOKEN + outputs)
@@ -125,9 +133,10 @@ def _estimate(
     share = LEAST_REFLECTED if overhead.examples_shown else 1.0
     least = (first * (others - 1) + winner if others else 0) + round(share * overhead.program_runs)
     most = (size * others + test if others else 0) + overhead.program_runs
-    runs = size + test + least, size + test + most
+    runs = size + test + least + taught[0], size + test + most + taught[1]
 
     models = {one.model for sent in requests for one in sent} | ({own.model} if overhead.requests else set())
+    models |= {one.model for one in of_teacher}
     prices = {model: _price(model, offers) for model in models}
     usd = None
     if unpriced := sorted(model for model, price in prices.items() if price is None):
@@ -142,7 +151,9 @@ def _estimate(
         growth = sum(_usd(one, prices[one.model]) for one in longer) / len(requests)
         longest = test * (max(rest, default=each) - each) if search.sizes else 0.0  # it may win, and is then tested
         high = fixed + extra + most * (each + growth) + longest
-        usd = round(fixed + share * extra + least * each - saved, 6), round(high, 6)
+        low = fixed + share * extra + least * each - saved
+        teacher_usd = sum(_usd(one, prices[one.model]) for one in of_teacher)
+        usd = round(low + taught[0] * teacher_usd, 6), round(high + taught[1] * teacher_usd, 6)
     return OptimizationEstimate(
         trials=min(search.max_trials, others + 1 + space.teaches_first),
         train=len(space.demos),
@@ -156,6 +167,18 @@ def _estimate(
         usd=usd,
         notes=notes,
     )
+
+
+def _teacher_runs(search: PreparedSearch, request: OptimizationRequest) -> tuple[int, int]:
+    """Return the fewest and the most runs of a teacher that precedes the strategy."""
+    space = search.space
+    if search.sizes is not None:
+        most = search.sizes.top if search.sizes.has_teacher else 0
+    else:
+        most = len(Teacher(space, request.options).indexes) if space.teaches_first else 0
+    if space.teaching is None:
+        return most, most
+    return 1 + min(most, space.teaching.wanted(space.max_demos)), 1 + most  # one checks it
 
 
 def _plan(search: PreparedSearch, rng: random.Random) -> _Plan:
@@ -179,8 +202,7 @@ def _plan_with_sizes(
         if request.strategy != "gepa":
             trials = min(trials, size_of(rest) or trials)
         later = _plan(search._replace(space=rest, strategy=make_strategy(rest, request), max_trials=trials + 1), rng)
-    runs = later.overhead.program_runs + (sizes.top if sizes.has_teacher else 0)
-    return _Plan(states + later.states[1:], len(states) - 1 + later.others, later.overhead._replace(program_runs=runs))
+    return _Plan(states + later.states[1:], len(states) - 1 + later.others, later.overhead)
 
 
 def _lengths(examples: Sequence[Mapping[str, Any]], rng: random.Random) -> dict[str, float]:

@@ -61,26 +61,30 @@ from meshnode.optimization.results import (
     merge_failures,
 )
 from meshnode.optimization.sampling import (
+    AFFORDABLE,
     FULL_PASSES,
     JOB_SHARE,
     LADDER_PASSES,
     MIN_SAMPLED,
     PRICED_EXAMPLES,
     RACE_PASSES,
+    TEACHER_RUNS,
     UNLIMITED,
     JobBudget,
     Sample,
     runs_within,
     sample_for,
-    store_runs,
-    stored_runs,
+    store_figure,
+    stored_figure,
 )
 from meshnode.optimization.score_scale import real_scores, with_failure_score
 from meshnode.optimization.search_space import Candidate, Space, Trial, best_of, digest, prompt_size
 from meshnode.optimization.signal_check import SignalCheck
 from meshnode.optimization.state_precheck import saved_program, takes_no_state
 from meshnode.optimization.strategies import Beam, Bootstrap, Genetic, RandomSearch, Strategy
-from meshnode.optimization.teacher import Teacher, taught
+from meshnode.optimization.teacher import Teacher, taught, teacher_for, within_mix
+from meshnode.optimization.teacher_check import check_teacher
+from meshnode.optimization.teaching import FEWER_RUNS
 from meshnode.optimization.tradeoff import best_of_each_kind, trade_offs
 from meshnode.optimization.trial_runner import TrialRunner
 from meshnode.optimization.verdict import Evidence, Measured, RaceAgain, Verdict, verdict
@@ -230,8 +234,26 @@ class Optimizer:
         """Whether the run's own budget ended it, and there is a result."""
         return 0 in self.done and run_of(error) == self._run_id
 
-    async def _fit_to_budget(self) -> None:
-        """Limit the scoring, the test and the teacher to samples that the budget covers."""
+    async def _fit_teacher(self) -> float:
+        """Check the user's teacher, if any, limit its runs to the budget, and return the dollars that they may cost."""
+        space = self._space
+        if space.teaching is None or not space.teaching.wanted(space.max_demos):
+            return 0.0
+        teacher = within_mix(teacher_for(space, Teacher(space, {}).indexes), space, ())
+        price_usd = await check_teacher(space.teaching, self._open_run, partial(self._runner.try_teacher, teacher))
+        runs = await stored_figure(self._open_run, TEACHER_RUNS)
+        if runs is None:
+            job = JobBudget(self._program, space.teaching, self._request.seed, self._sample)
+            budget_usd = min(self._reserve.budget_usd or UNLIMITED, await job.left_usd() or UNLIMITED)
+            runs = await job.size(space.teaching.runs_within(space.max_demos, len(space.demos), budget_usd, price_usd))
+            await store_figure(self._open_run, TEACHER_RUNS, runs)
+        if runs < min(len(space.demos), space.teaching.wanted(space.max_demos)):
+            warn(FEWER_RUNS.format(int(runs)))
+        self._sample = self._sample._replace(taught=int(runs))
+        return (1 + runs) * price_usd
+
+    async def _fit_to_budget(self, teacher_usd: float) -> None:
+        """Limit the scoring, the test and the default teacher to samples that the rest of the budget covers."""
         space, request, whole = self._space, self._request, self._sample
         needs_all = not getattr(self._strategy, "races", True) and not isinstance(self._strategy, Gepa)
         if not space.rules.samples or needs_all or sum(whole) <= MIN_SAMPLED:
@@ -240,7 +262,7 @@ class Optimizer:
         longest = [sizes.top] if sizes else []  # the price depends on it
         run, job = self._open_run, JobBudget(self._program, request.strategy, request.seed, whole, *longest)
         has_job_budget = (run is None or run.resumed_from is None) and await job.left_usd() is not None
-        affordable, is_jobs = await stored_runs(run), False
+        affordable, is_jobs = await stored_figure(run, AFFORDABLE), False
         if affordable is None and self._first_budget_usd is None and not has_job_budget:
             return
         order = self._shuffled
@@ -267,15 +289,17 @@ class Optimizer:
         if affordable is None:
             own_usd = self._reserve.budget_usd
             price_usd = await price() if own_usd is not None or has_job_budget else 0.0
-            affordable = runs_within(own_usd, price_usd)
+            affordable = runs_within(own_usd, price_usd, reserved_usd=teacher_usd)
             if has_job_budget and (left_usd := await job.left_usd()) is not None:
-                in_job = await job.size(runs_within(JOB_SHARE * left_usd, price_usd))
+                in_job = await job.size(runs_within(JOB_SHARE * left_usd, price_usd, reserved_usd=teacher_usd))
                 affordable, is_jobs = min(affordable, in_job), in_job < affordable
-            await store_runs(run, affordable)
+            await store_figure(run, AFFORDABLE, affordable)
         whose, remedy = ("the job's", "a new job") if is_jobs else ("the", "a new run")
         if sizes is not None and sizes.fit_to(affordable):
             warn(f"to fit {whose} budget, the number of demos is limited to {sizes.top}")
         self._sample = sample = sample_for(affordable, passes, whole.scored, whole.test)
+        if space.teaching is not None:
+            self._sample = sample._replace(taught=whole.taught)
         self._test, self._runner.scored = self._test[: sample.test], sample.scored
         if sample.scored < whole.scored:
             self._order = order[: sample.scored]
@@ -296,7 +320,7 @@ class Optimizer:
             self._reserve.budget_usd = min(limit_usd, self._request.budget_usd or UNLIMITED)
 
     async def _search(self, models: Backend | None) -> None:
-        await self._fit_to_budget()
+        await self._fit_to_budget(await self._fit_teacher())
         [start] = await self._try_all({0: Candidate(dict(self._space.base), note="base")})
         self._require_model_effect()
         start = await self._prepare_demos(start)
@@ -359,6 +383,7 @@ class Optimizer:
             replace(one, collect=one.collect[: self._sample.taught]) if one.collect else one
             for one in candidates[: self._max_trials - len(self.done)]
         ]
+        candidates = [within_mix(one, self._space, self._trials()) for one in candidates]
         return await self._try_all(dict(enumerate(candidates, len(self.done)))) if candidates else []
 
     async def _sample_once(self, candidates: Mapping[int, Candidate], own: Mapping[int, BatchedEvaluation]) -> None:
@@ -543,7 +568,10 @@ class Optimizer:
     async def _run_in_full(self, number: int, candidate: Candidate, evaluation: BatchedEvaluation) -> Trial:
         indexes = range(len(candidate.collect)) if candidate.collect else self._order
         try:
-            await evaluation.run(indexes)
+            if candidate.collect:
+                indexes = await self._runner.collect(evaluation, self._trials())
+            else:
+                await evaluation.run(indexes)
         except AppError as error:
             return self._unbuilt(number, candidate, len(indexes), error)
         return self._runner.trial(number, candidate, evaluation, indexes, self._trials())

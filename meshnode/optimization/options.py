@@ -18,11 +18,13 @@ from meshnode.evaluation.options import (
 )
 from meshnode.optimization.ladder import AUTO
 from meshnode.optimization.results import OptimizationProgress
+from meshnode.optimization.teaching import Teaching
 from meshnode.programs.metric_labels import Labels
 
 DEMO_COUNT = Rule(
     lambda given: given == AUTO if isinstance(given, str) else INTEGER.fits(given), "an integer or 'auto'"
 )
+TEACHER = Rule(lambda given: isinstance(given, str | Teaching) and given != "", "the name of a mesh model").or_none()
 
 
 class OptimizationOptions(RunOptions, total=False):
@@ -30,6 +32,7 @@ class OptimizationOptions(RunOptions, total=False):
 
     strategy: the name of a search strategy. options: passed to it.
     reflection_model: the mesh model that writes instructions for the strategy "gepa"; by default the program's.
+    teacher: the mesh model whose successful runs become demos. Scores and the result do not use it.
     max_trials: the number of candidates to try, including the base. budget: an alias of it.
     train: labeled examples for demos. Defaults to a seeded half of the examples, which is then excluded from scoring.
     test: examples for the held-out score. test_share: without `test`, the share of the examples to set aside for it,
@@ -52,6 +55,7 @@ class OptimizationOptions(RunOptions, total=False):
 
     strategy: str
     reflection_model: str | None
+    teacher: Annotated[str | None, TEACHER]
     options: Mapping[str, Any]
     max_trials: Annotated[int, INTEGER]
     budget: Annotated[int, INTEGER]

@@ -200,7 +200,7 @@ def _state_of(given: Any) -> dict[str, Any]:
     if isinstance(given, OptimizationResult):
         return given.state
     if isinstance(given, Selection):
-        return {**given.base, "demos": given.demos}
+        return given.state
     state = dict(state_as_object(given))
     return state["state"] if {"score", "trials"} <= state.keys() and isinstance(state.get("state"), dict) else state
 

@@ -20,7 +20,7 @@ from meshnode.evaluation.budget_check import inspect_program, needs_budget_check
 from meshnode.evaluation.dataset import Examples, read_all
 from meshnode.evaluation.metrics import Metric
 from meshnode.evaluation.options import check_program_and_metric, validated
-from meshnode.evaluation.pinning import PINNED, Pins
+from meshnode.evaluation.pinning import PINNED, Pins, require_model
 from meshnode.evaluation.racing import shuffled
 from meshnode.evaluation.request import PreparedRun, RunRequest, labels_setting, normalized
 from meshnode.evaluation.state_loading import state_as_object
@@ -47,7 +47,8 @@ from meshnode.optimization.results import OptimizationProgress
 from meshnode.optimization.run_version import (
     OLDER_JOB_VERSION,
     TEACHER_LEVEL,
-    nodes_of,
+    older_nodes,
+    require_upgraded,
     version_of_job,
     version_of_nodes,
     warn_of_earlier_rules,
@@ -57,6 +58,7 @@ from meshnode.optimization.search_versions import rules_of
 from meshnode.optimization.state_precheck import check_candidates, check_models, shows_demos, takes_state
 from meshnode.optimization.strategies import Beam, Bootstrap, Genetic, RandomSearch, Strategy
 from meshnode.optimization.teacher import lacks_fields, unlabeled_steps
+from meshnode.optimization.teaching import Teaching, teaching_of
 from meshnode.optimization.typed_demos import as_demos, needs_typed_demos
 from meshnode.programs.adapters import Predictor
 from meshnode.programs.nearest_demos import retrieval_in
@@ -70,6 +72,7 @@ IGNORES_LABELED = "ignores_labeled_demos"  # stored for the same reason
 TRACED = "traced_predictors"  # likewise
 TYPED_DEMOS = "typed_demos"
 TEACHES_FIRST = "teaches_first"
+HAS_OWN_DEMOS = "has_own_demos"
 FIELDS = "demo_fields"  # the stored `DemoFields`
 LADDER_LEVEL = 3  # the protocol level from which a node knows max_demos="auto"
 REPLAYED_VERSION = 6  # on a mesh, the searches of older jobs have this version
@@ -82,6 +85,7 @@ class OptimizationRequest(RunRequest, frozen=True, kw_only=True):
     strategy: str = "random"
     options: Mapping[str, Any] = {}
     reflection_model: str | None = None
+    teaching: Teaching | None = None
     max_trials: int = 20
     train: Examples | None = None
     test: Examples | None = None
@@ -163,6 +167,7 @@ def optimization_request(program: str, options: Mapping[str, Any]) -> Optimizati
     fields["instructions"] = _as_tuple(fields.get("instructions"))
     fields["models"] = tuple(dict.fromkeys(_as_tuple(fields.get("models"))))
     fields["target"] = None if fields.get("target") is None else float(fields["target"])
+    fields["teaching"] = teaching_of(fields.pop("teacher", None))
     fields["variables"] = by_name(fields.get("variables"))
     if fields.get("base") is not None:
         with RunWarnings().as_current() as warnings:
@@ -180,6 +185,8 @@ def optimization_request(program: str, options: Mapping[str, Any]) -> Optimizati
     request = OptimizationRequest(**fields)
     if request.retrieve and request.max_demos < 1:
         raise InvalidInput("retrieve chooses demos, but max_demos allows none; leave one of them out")
+    if request.teaching is not None and request.max_demos < 1:
+        raise InvalidInput("a teacher writes demos, but max_demos allows none; leave one of them out")
     if min(request.max_trials, request.checkpoint_every, 1 if request.parallel is None else request.parallel) < 1:
         raise InvalidInput("max_trials, parallel and checkpoint_every must be 1 or more")
     if not 0 <= request.test_share < 0.5:
@@ -213,6 +220,9 @@ async def prepare(
     stored = await stored_settings(request.run, request.runs) if isinstance(request.run, str) else None
     if request.chooses_size and version is not None:
         _require_ladder(mesh)
+    if request.teaching is not None and stored is None and request.in_process is None:
+        require_upgraded(mesh, "a teacher")
+        await require_model(mesh, request.teaching.model)
     version = await _version_for(mesh, version, request) if stored is None else int(stored.get(VERSION, 1))
     if request.retrieve and not rules_of(version).races_kinds:
         raise InvalidInput("an earlier release started this run, or could take it over; upgrade, or leave out retrieve")
@@ -227,6 +237,8 @@ async def prepare(
     strategy = make_strategy(space, request)
     is_built_in = type(strategy) in (*BUILT_IN, WithoutRepeats)
     is_plugin = not (is_built_in or isinstance(strategy, Gepa))
+    if is_plugin and request.teaching is not None:
+        raise InvalidInput(f"the strategy {request.strategy!r} proposes its own candidates; leave out teacher")
     if is_plugin:  # it proposes its own teacher, if any
         space = dataclasses.replace(space, teaches_first=False)
     if (request.retrieve or request.chooses_size) and is_plugin:
@@ -252,6 +264,8 @@ async def prepare(
     details |= {} if space.shows_labeled else {IGNORES_LABELED: True}
     details |= {TRACED: list(space.traced), TEACHES_FIRST: space.teaches_first} if space.traced else {}
     details |= {TYPED_DEMOS: True} if space.has_typed_demos else {}
+    if space.has_own_demos:
+        details[HAS_OWN_DEMOS] = True
     if space.rules.follows_labels:
         details[FIELDS] = msgspec.to_builtins(space.fields)
     if inputs is not None:
@@ -340,6 +354,7 @@ async def _build_space(
     rules, inputs, reflects = rules_of(version), None, request.strategy == "gepa"
     needs_train, predictors = max_demos > 0 or reflects, list[Predictor]()
     has_inputs = False
+    has_own_demos = HAS_OWN_DEMOS in (stored or ())
     fields = DemoFields()
     if rules.splits_by_inputs:
         if stored is not None:
@@ -347,6 +362,7 @@ async def _build_space(
         else:
             taken, own_demos, predictors = await _describe(mesh, program, request, check_s)
             inputs = find_inputs([*scored, *(test or ())], taken, [base, {"demos": own_demos}])
+            has_own_demos = bool(own_demos)
             has_inputs = not set(inputs.names).isdisjoint(taken or ())
         given = [*scored, *(training or ()), *(test or ())]
         if stored is not None:
@@ -392,6 +408,7 @@ async def _build_space(
         shows_labeled=not is_ignored,
         has_typed_demos=TYPED_DEMOS in (stored or ()) or (rules.types_demos and needs_typed_demos(predictors)),
         chooses_size=request.chooses_size and has_groups,
+        has_own_demos=has_own_demos,
     )
     if not space.axes and not reflects:
         raise InvalidInput(
@@ -401,14 +418,35 @@ async def _build_space(
         space = dataclasses.replace(space, traced=stored.get(TRACED, ()), teaches_first=bool(stored.get(TEACHES_FIRST)))
     elif has_groups and has_inputs and lacks_fields(training, predictors):
         space = _with_teacher(space, predictors, request)
+    if request.teaching is not None:
+        space = _with_teaching(space, request.teaching, predictors, request.max_trials)
     return space, test, inputs
+
+
+def _with_teaching(space: Space, teaching: Teaching, predictors: Sequence[Predictor], max_trials: int) -> Space:
+    """Return the space in which the user's teacher runs first. Raises InvalidInput if it could have no effect."""
+    if not space.shown:
+        raise InvalidInput("a teacher needs training examples and a program that takes demos; leave it out")
+    if max_trials < _trials_with_teacher(space):
+        raise InvalidInput(f"a search with a teacher needs {_trials_with_teacher(space)} trials; raise max_trials")
+    return dataclasses.replace(
+        space,
+        teaching=teaching,
+        teaches_first=True,
+        traced=space.traced or [one.name for one in predictors],
+        shows_labeled=space.shows_labeled and (teaching.mix is None or teaching.mix.labeled > 0),
+    )
+
+
+def _trials_with_teacher(space: Space) -> int:
+    kinds = 3 if space.retrieves_by and space.shows_labeled else 2  # the base, the teacher's demos, the nearest ones
+    return 1 + kinds * max(1, len(space.models))
 
 
 def _with_teacher(space: Space, predictors: Sequence[Predictor], request: OptimizationRequest) -> Space:
     """Return a new run's space with the teacher that its predictors need. Warns if it cannot have one."""
     steps = unlabeled_steps(predictors, {name for one in space.demos for name in one})
-    kinds = 3 if space.retrieves_by and space.shows_labeled else 2  # the base, the teacher's demos, the nearest ones
-    needed = 1 + kinds * max(1, len(space.models))
+    needed = _trials_with_teacher(space)
     if space.rules.teaches_steps:
         traced = [one.name for one in predictors]
         space = dataclasses.replace(space, traced=traced, teaches_first=bool(steps) and request.max_trials >= needed)
@@ -436,15 +474,17 @@ async def _describe(
 
 
 async def _version_for(mesh: Mesh, newest: int | None, request: OptimizationRequest) -> int:
+    if request.teaching is not None:  # no earlier release has run this search
+        return SEARCH_VERSION
     if newest is not None:
         return version_of_nodes(mesh, newest)
-    if callable(request.metric) and any(one.protocol_level < TEACHER_LEVEL for one in nodes_of(mesh)):
+    if callable(request.metric) and older_nodes(mesh, TEACHER_LEVEL):
         return 5  # the teachers of their workers need a named metric
     return await version_of_job(SEARCH_VERSION, REPLAYED_VERSION if request.in_process is None else OLDER_JOB_VERSION)
 
 
 def _require_ladder(mesh: Mesh) -> None:
-    older = sorted(one.name for one in nodes_of(mesh) if one.protocol_level < LADDER_LEVEL)
+    older = older_nodes(mesh, LADDER_LEVEL)
     if older:
         raise InvalidInput(
             f"{older[0]} could take this run over, but its release cannot choose the number of demos; upgrade it, or "
@@ -488,6 +528,8 @@ def _resume_settings(request: OptimizationRequest, space: Space, test: Sequence[
         "examples": examples_digest(space.examples),
         "train": examples_digest(space.demos),
     }
+    if request.teaching is not None:
+        settings["teacher"] = request.teaching.name
     if space.rules.races:  # an earlier release would replay other candidates; the suffix makes it refuse the run
         suffix = f" v{space.version}" + " with kinds" * space.rules.races_kinds
         settings |= {"examples": f"{settings['examples']}{suffix}", "race": request.race, "test": examples_digest(test)}

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from meshnode.core.run_warnings import warn
+from meshnode.errors import InvalidInput
 from meshnode.mesh import Member, Mesh
 from meshnode.optimization.search_versions import RULES
 from meshnode.programs.nearest_demos import NEAREST_FORMAT
@@ -11,12 +12,25 @@ from meshnode.programs.tasks.run_context import SEARCH_VERSION_KEY, current_run
 SAMPLING_LEVEL = 2  # the protocol level from which a node can take over a run of search version 5
 TEACHER_LEVEL = 3  # the one from which it knows search version 6
 LABELS_LEVEL = 4  # the one from which it knows search version 7
+OWN_TEACHER_LEVEL = 4  # the one from which it knows a user's teacher, and a selection's splits and base
 OLDER_JOB_VERSION = 5  # the search version of 0.7.0, whose jobs did not store it
 
 
 def nodes_of(mesh: Mesh) -> list[Member]:
     """Return the members that may validate a round or take a run over."""
     return [one for one in mesh.members() if one.role == "node" and one.state != "left"]
+
+
+def older_nodes(mesh: Mesh, level: int) -> list[str]:
+    """Return the names of the nodes below a protocol level."""
+    return sorted(one.name for one in nodes_of(mesh) if one.protocol_level < level)
+
+
+def require_upgraded(mesh: Mesh, feature: str) -> None:
+    """Raise InvalidInput if a node would ignore a feature of `OWN_TEACHER_LEVEL`."""
+    older = older_nodes(mesh, OWN_TEACHER_LEVEL)
+    if older:
+        raise InvalidInput(f"earlier releases cannot search with {feature}; upgrade {', '.join(older)}")
 
 
 def version_of_nodes(mesh: Mesh, newest: int) -> int:

@@ -21,6 +21,7 @@ from meshnode.programs.tasks.run_context import current_run
 T = TypeVar("T")
 
 AFFORDABLE = "affordable_runs"  # the stored metric
+TEACHER_RUNS = "affordable_teacher_runs"  # likewise
 UNLIMITED = 1e12
 PRICED_EXAMPLES = 4
 MIN_SAMPLED = 32  # examples; with fewer, a sample would save less than the pricing costs
@@ -64,6 +65,10 @@ class JobBudget:
     def __init__(self, *identity: object) -> None:
         self._sizes, self._identity = current_run().job_sizes, list(identity)
 
+    def add(self, *identity: object) -> None:
+        """Identify the search by these values too."""
+        self._identity += identity
+
     def add_priced(self, priced: BatchedEvaluation) -> None:
         """Identify the search by these runs too, so that a reusing job with another model or prompt is sized again."""
         uses = (use for row in priced.rows.values() for use in row.uses or ())
@@ -73,9 +78,9 @@ class JobBudget:
         """Return the dollars that are left now; None if no job's budget applies."""
         return cast("float | None", await self._first("budget", None))
 
-    async def size(self, chosen: T) -> T:
+    async def size(self, chosen: T, name: str = "size") -> T:
         """Return the size that an earlier attempt chose, or else store this one."""
-        return chosen if (stored := await self._first("size", chosen)) is None else cast("T", stored)
+        return chosen if (stored := await self._first(name, chosen)) is None else cast("T", stored)
 
     async def _first(self, name: str, value: object) -> object:
         if self._sizes is None:
@@ -83,20 +88,22 @@ class JobBudget:
         return await self._sizes(hashlib.sha256(msgspec.msgpack.encode([name, *self._identity])).digest(), value)
 
 
-def runs_within(budget_usd: float | None, price_usd: float) -> float:
-    """Return how often a budget covers a price."""
-    return min(UNLIMITED, budget_usd / price_usd) if budget_usd is not None and price_usd else UNLIMITED
+def runs_within(budget_usd: float | None, price_usd: float, *, reserved_usd: float = 0.0) -> float:
+    """Return how often a budget covers a price, besides a reserved amount."""
+    if budget_usd is None or not price_usd:
+        return UNLIMITED
+    return min(UNLIMITED, max(0.0, budget_usd - reserved_usd) / price_usd)
 
 
-async def stored_runs(run: OpenRun | None) -> float | None:
-    """Return the affordable runs that the first execution of a resumed run found, if it looked."""
+async def stored_figure(run: OpenRun | None, name: str) -> float | None:
+    """Return a figure that the first execution of a resumed run found, such as `AFFORDABLE`, if it looked."""
     if run is None or run.resumed_from is None:
         return None
-    stored = await asyncio.to_thread(run.resumed_from.load_history, run.run_id, AFFORDABLE)
+    stored = await asyncio.to_thread(run.resumed_from.load_history, run.run_id, name)
     return next((one.value for one in stored), None)
 
 
-async def store_runs(run: OpenRun | None, affordable: float) -> None:
-    """Store the value for `stored_runs`."""
+async def store_figure(run: OpenRun | None, name: str, value: float) -> None:
+    """Store the value for `stored_figure`."""
     if run is not None:
-        await asyncio.to_thread(run.store.append_metric, run.run_id, AFFORDABLE, affordable)
+        await asyncio.to_thread(run.store.append_metric, run.run_id, name, value)

@@ -15,6 +15,7 @@ from meshnode.core.text.suggestions import did_you_mean
 from meshnode.errors import InvalidInput
 from meshnode.optimization.demo_fields import DemoFields
 from meshnode.optimization.search_versions import RULES, SearchRules, rules_of
+from meshnode.optimization.teaching import Teaching
 from meshnode.programs.dspy_state import SavedProgram
 from meshnode.programs.nearest_demos import demo_count, is_retrieval
 from meshnode.programs.state_validation import MODEL
@@ -66,6 +67,7 @@ class Space:
     teaches_first: a teacher runs before the strategy starts. solved: its demos, by index into `demos`. If there are
     any, `groups` draws from them, and `labeled_groups` from the labeled examples.
     fields: the roles of the examples' columns. listed: with `chooses_size`, the indices of the longest list of demos.
+    teaching: set if the user has chosen the teacher. has_own_demos: the program has demos even if a state has none.
     """
 
     base: State = field(default_factory=dict)
@@ -89,6 +91,8 @@ class Space:
     labeled_groups: DemoGroups | None = None
     fields: DemoFields = field(default_factory=DemoFields)
     listed: Sequence[int] = ()
+    teaching: Teaching | None = None
+    has_own_demos: bool = False
 
     def demo(self, index: int) -> dict[str, Any]:
         """Return one of `demos` as a state holds it, without the columns that only the metric reads."""
@@ -138,7 +142,7 @@ class Trial(msgspec.Struct, frozen=True, kw_only=True):
     score: 100 * the mean score, rounded to 2 places. That of a dropped trial is capped below its race's winner.
     examples: how many it was scored on. dropped: it left the race early, and cannot be the result.
     demos: for a collecting trial, the solved examples with their predicted fields. For a DSPy program with several
-    predictors, each is {predictor: fields}. sources: their indices into `Space.demos`, if `Space.traced` is set.
+    predictors, each is {predictor: fields}. sources: their indices into `Space.demos`, if they are needed.
     error: why the trial could not run (score 0), or the error of its first failed example.
     failures: the number of failed examples by cause. failed_indexes: those examples. They score 0, or less than every
     real score if the metric has negative ones.

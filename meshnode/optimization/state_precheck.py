@@ -89,7 +89,9 @@ async def check_models(mesh: Mesh, models: Sequence[str]) -> None:
 async def check_candidates(mesh: Mesh, program: str, space: Space, request: RunRequest, *, has_teacher: bool) -> None:
     """Raise InvalidInput if no candidate would take effect. Builds the program, but never runs it."""
     await _require_applicable(mesh, program, space, request)
-    predictors = await predictors_of(mesh, program, request.tags) if space.shown and not space.teaches_first else None
+    if not space.shown or (space.teaches_first and space.traced):
+        return
+    predictors = await predictors_of(mesh, program, request.tags)
     if predictors is None:
         return
     why = _why_demos_are_ignored(predictors, space, has_teacher=has_teacher) if predictors else no_predictors(program)

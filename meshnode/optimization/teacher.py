@@ -1,4 +1,4 @@
-"""The first stage of a search whose labeled examples lack a predictor's fields, such as a search query.
+"""The first stage of a search that was given a teacher, or whose examples lack a predictor's fields.
 
     base -> the base on other models -> teacher -> the search's own strategy, which draws from the teacher's runs
 
@@ -11,8 +11,10 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
+import msgspec
+
 from meshnode.optimization.mutation import other_models
-from meshnode.optimization.search_space import Candidate, Space, Trial
+from meshnode.optimization.search_space import Candidate, Space, Trial, digest
 from meshnode.programs.adapters import Predictor
 from meshnode.programs.dspy_state import BARE
 from meshnode.programs.state_validation import MODEL
@@ -56,11 +58,12 @@ def missing_outputs(predictors: Sequence[Predictor], fields: Collection[str]) ->
 
 
 class Teacher:
-    """A `Strategy` that ends with the teacher's trial, on the model whose base scores best."""
+    """A `Strategy` that ends with the teacher's trial, by default on the model whose base scores best."""
 
     def __init__(self, space: Space, options: Mapping[str, Any]) -> None:
         assert space.groups is not None, "the examples are taken from the groups"
-        self.indexes = space.groups.by_rank()[: options.get("collect", COLLECT)]
+        most = COLLECT if space.teaching is None else space.teaching.max_runs(space.max_demos)
+        self.indexes = space.groups.by_rank()[: options.get("collect", most)]
         self._space = space
         self._trials: list[Trial] = []
         self._proposals = self._in_rounds()
@@ -77,14 +80,20 @@ class Teacher:
         if others := other_models(self._space):
             yield others
         strongest = max(self._trials, key=lambda trial: trial.mean)
-        yield [teacher_for(self._space, self.indexes, strongest.candidate.state.get(MODEL))]
+        if self.indexes:
+            yield [teacher_for(self._space, self.indexes, strongest.candidate.state.get(MODEL))]
 
 
 def teacher_for(space: Space, indexes: Sequence[int], model: str | None = None) -> Candidate:
     """Return the candidate that collects demos from these examples. It sees the first ones as labeled demos."""
     state = dict(space.base)
+    shown = indexes
+    if space.teaching is not None:
+        model = space.teaching.model or model
+        if not space.traced:  # only a DSPy program's run leaves out its own example
+            shown = sorted(set(range(len(space.demos))).difference(indexes))
     if space.shows_labeled:
-        state["demos"] = [space.demo(index) for index in indexes[: space.shown]]
+        state["demos"] = [space.demo(index) for index in shown[: space.shown]]
     if model is not None:
         state[MODEL] = model
     return Candidate(state, note="teacher", collect=tuple(indexes))
@@ -98,3 +107,14 @@ def taught(space: Space, trials: Sequence[Trial]) -> Space:
         groups = space.groups.preferring(solved, space.shown)
         return replace(space, solved=solved, groups=groups, labeled_groups=space.groups)
     return space if space.shows_labeled else replace(space, max_demos=0, groups=None)
+
+
+def within_mix(candidate: Candidate, space: Space, trials: Sequence[Trial]) -> Candidate:
+    """Return a candidate whose demos keep to the user's `DemoMix`, if there is one. trials: include the teacher's."""
+    if space.teaching is None or space.teaching.mix is None or "demos" not in candidate.state:
+        return candidate
+    sources = {digest(demo): index for trial in trials for index, demo in trial.solved.items()}
+    demos: list[dict[str, Any]] = space.teaching.mix.limit(
+        candidate.state["demos"], lambda demo: digest(demo) in sources, lambda run: space.demo(sources[digest(run)])
+    )
+    return msgspec.structs.replace(candidate, state={**candidate.state, "demos": demos})

@@ -14,6 +14,8 @@ from meshnode.optimization.search_space import Space, Trial, best_of, prompt_siz
 from meshnode.programs.nearest_demos import demo_count
 from meshnode.programs.state_validation import MODEL
 
+OWN_DEMOS = "own demos"  # the kind of those that the program was built with
+
 
 class TradeOff(msgspec.Struct, frozen=True, kw_only=True):
     """A trial's score on the examples that it saw, with its 95 % interval, against its cost.
@@ -50,13 +52,19 @@ def trade_offs(trials: Sequence[Trial], best: Trial | None = None) -> list[Trade
 def best_of_each_kind(trials: Sequence[Trial], best: Trial, space: Space) -> dict[str, TradeOff]:
     """Return the trial of each kind of demos that got furthest; none if only fixed sets were tried."""
     scored = sorted((one for one in trials if one.is_scored), key=lambda one: (one is best, one.examples, one.mean))
+    own = {}
+    if space.has_own_demos and "demos" not in space.base:
+        own[OWN_DEMOS] = _point([one for one in scored if "demos" not in one.candidate.state][-1])
+        scored = [one for one in scored if "demos" in one.candidate.state]
     if space.chooses_size:
         by_size = sorted({prompt_size(one.candidate.state): one for one in scored}.items())
-        return {NEAREST_EXAMPLES if retrieves else size_name(size): _point(one) for (size, retrieves), one in by_size}
+        return own | {
+            NEAREST_EXAMPLES if retrieves else size_name(size): _point(one) for (size, retrieves), one in by_size
+        }
     found = {kind_of(one.candidate.state, space): one for one in scored}
     if not any(one.candidate.note in (NEAREST_EXAMPLES, LARGER_SET) for one in trials):
         return {}
-    return {kind: _point(found[kind]) for kind in KINDS if kind in found}
+    return own | {kind: _point(found[kind]) for kind in KINDS if kind in found}
 
 
 def _point(trial: Trial) -> TradeOff:

@@ -37,7 +37,9 @@ from meshnode.optimization.results import merge_failures
 from meshnode.optimization.sampling import JobBudget, bootstrap_factor
 from meshnode.optimization.score_scale import demo_threshold, real_scores
 from meshnode.optimization.search_space import Candidate, Space, State, Trial
+from meshnode.optimization.teacher_check import warn_of_failures
 from meshnode.optimization.teacher_demos import contradicts, is_perfect, with_labels
+from meshnode.optimization.teaching import batch_end
 from meshnode.programs.nearest_demos import fixed_demos
 from meshnode.programs.state_validation import MODEL, split_model
 
@@ -160,7 +162,7 @@ class TrialRunner:
         self._open[evaluation] = state if is_program else None
         return evaluation
 
-    async def open_trial(self, number: int, candidate: Candidate, **options: Any) -> BatchedEvaluation:
+    async def open_trial(self, number: int | None, candidate: Candidate, **options: Any) -> BatchedEvaluation:
         """Return the evaluation that scores a candidate, or that collects its demos. options: see `open`."""
         state = candidate.state
         request = self._request
@@ -195,15 +197,46 @@ class TrialRunner:
         demos, shows_labeled: see `bootstrap_factor`.
         """
         settings = msgspec.structs.replace(self.settings(state, 0), cache=False)
-        priced, before = BatchedEvaluation(self._mesh, self._program, examples, settings), self.spent
+        priced = BatchedEvaluation(self._mesh, self._program, examples, settings)
         priced.on_change.append(lambda: self._changed(priced))
-        with suppress(AppError):  # the state's trial reports it
-            await priced.run(range(len(examples)))
+        usd = await self._cost_of(priced)
         job.add_priced(priced)
+        return usd / len(examples) * bootstrap_factor(priced, demos, shows_labeled=shows_labeled)
+
+    async def try_teacher(self, teacher: Candidate) -> tuple[Row | None, float]:
+        """Return the row and the dollars of a teacher's uncached run on its first example. Stores nothing."""
+        first = msgspec.structs.replace(teacher, collect=teacher.collect[:1])
+        evaluation = await self.open_trial(None, first, cache=False, wait_out_outages=False)
+        try:
+            usd = await self._cost_of(evaluation)
+        finally:
+            self.close(evaluation)
+        return evaluation.rows.get(0), usd
+
+    async def collect(self, evaluation: BatchedEvaluation, earlier: Sequence[Trial]) -> range:
+        """Run a teacher, and return the indexes of its rows. That of the user stops once it has enough demos."""
+        total = len(evaluation.examples)
+        teaching = self._space.teaching
+        wanted = total if teaching is None else teaching.wanted(self._space.max_demos)
+        rows: list[Row] = []
+        end = batch_end(0, wanted, total)
+        while end > len(rows):
+            await evaluation.run(range(end))
+            rows = [evaluation.rows[index] for index in range(end)]
+            end = batch_end(end, wanted - len(self._demos(evaluation.examples, rows, earlier)), total)
+        if teaching is not None:
+            warn_of_failures(rows)
+        return range(end)
+
+    async def _cost_of(self, priced: BatchedEvaluation) -> float:
+        """Run all examples of an evaluation, and return their dollars."""
+        before = self.spent
+        with suppress(AppError):  # the state's trial reports it
+            await priced.run(range(len(priced.examples)))
         usd = 0.0 if self._request.in_process else sum(priced.costs.values())
         if self.spent is not None and (self._request.in_process or callable(self._request.metric)):
             usd = max(usd, self.spent.usd - (before.usd if before else 0.0))  # rows lack a judge in this process
-        return usd / len(examples) * bootstrap_factor(priced, demos, shows_labeled=shows_labeled)
+        return usd
 
     def slots(self) -> int:
         """Return the number of worker slots that can run the program."""
@@ -242,7 +275,7 @@ class TrialRunner:
         candidate: Candidate,
         evaluation: BatchedEvaluation,
         indexes: Iterable[int],
-        earlier: Iterable[Trial] = (),
+        earlier: Sequence[Trial] = (),
     ) -> Trial:
         """Summarize an evaluation's rows with these indexes. earlier: trials that show the metric's scale."""
         rows = [evaluation.rows[index] for index in sorted(indexes)]
@@ -259,10 +292,12 @@ class TrialRunner:
             examples=len(rows),
             failed=len(errors),
             demos=list(solved.values()),
-            sources=[candidate.collect[index] for index in solved] if self._space.traced else [],
+            sources=[candidate.collect[index] for index in solved]
+            if self._space.traced or self._space.teaching
+            else [],
             error=errors[0] if errors else "",
             failures=merge_failures({error: 1} for error in errors),
-            dropped=len(rows) < (len(candidate.collect) or self.scored),
+            dropped=not candidate.collect and len(rows) < self.scored,
             scores={} if candidate.collect else {row.index: row.score for row in rows},
             feedback={} if candidate.collect else {row.index: _feedback(row)[:FEEDBACK_CHARACTERS] for row in worst},
             cost_usd=round(math.fsum(costs), 9) if costs else None,
@@ -273,32 +308,39 @@ class TrialRunner:
         )
 
     def _solved(
-        self, examples: Sequence[Mapping[str, Any]], rows: Sequence[Row], earlier: Iterable[Trial]
+        self, examples: Sequence[Example], rows: Sequence[Row], earlier: Sequence[Trial]
     ) -> dict[int, dict[str, Any]]:
-        """Return the demos of a teacher's successful runs, by row."""
-        scores = [row.score for row in rows if row.error is None]
-        if (threshold := self._request.threshold) is None:
-            if self._space.traced and set(scores) <= {0, 1}:  # given a trace, a DSPy metric of any scale may be a bool
-                earlier = ()
-            threshold = demo_threshold(scores, real_scores(earlier)) if self._rules.any_scale else 1.0
-        successes = [
-            row
-            for row in rows
-            if row.error is None and row.score >= threshold and isinstance(row.prediction, Mapping)
-            if row.prediction.get(BOOTSTRAPPED, True)  # None if it called no predictor
-        ]
-        is_protected = self._rules.protects_runs and self._request.threshold is None
-        demos = {}
-        for row in successes:
-            may_differ = not is_protected or is_perfect(row.score, scores)
-            if (demo := self._demo(examples[row.index], row.prediction, may_differ=may_differ)) is not None:
-                demos[row.index] = plain(demo)
+        """Return those of `_demos` that a trial can store. Warns if there are none."""
+        demos = self._demos(examples, rows, earlier)
         if not demos:
+            threshold = self._threshold(rows, earlier)
             lacking = ", and steps without labels get none" if self._space.teaches_first else ""
-            how = "was fully right" if successes else f"scored {threshold:g}"
+            how = "was fully right" if _successes(rows, threshold) else f"scored {threshold:g}"
             warn(f"none of the teacher's predictions {how}, so all demos are labeled examples{lacking}")
         if self._space.traced and (stored := fitting(list(demos.values()), MAX_COLLECTED_BYTES)):
             return {index: demo for index, demo in demos.items() if demo in stored}
+        return demos
+
+    def _threshold(self, rows: Sequence[Row], earlier: Sequence[Trial]) -> float:
+        """Return the score from which one of a teacher's runs is a success."""
+        if self._request.threshold is not None:
+            return self._request.threshold
+        scores = [row.score for row in rows if row.error is None]
+        if self._space.traced and set(scores) <= {0, 1}:  # given a trace, a DSPy metric of any scale may be a bool
+            earlier = ()
+        return demo_threshold(scores, real_scores(earlier)) if self._rules.any_scale else 1.0
+
+    def _demos(
+        self, examples: Sequence[Example], rows: Sequence[Row], earlier: Sequence[Trial]
+    ) -> dict[int, dict[str, Any]]:
+        """Return the demos of a teacher's successful runs, by row."""
+        scores = [row.score for row in rows if row.error is None]
+        is_protected = self._rules.protects_runs and self._request.threshold is None
+        demos = {}
+        for row in _successes(rows, self._threshold(rows, earlier)):
+            may_differ = not is_protected or is_perfect(row.score, scores)
+            if (demo := self._demo(examples[row.index], row.prediction, may_differ=may_differ)) is not None:
+                demos[row.index] = plain(demo)
         return demos
 
     def _demo(self, example: Example, response: Mapping[str, Any], *, may_differ: bool) -> Mapping[str, Any] | None:
@@ -325,6 +367,15 @@ class TrialRunner:
             totals.append(self._request.in_process.spent())
         self.spent = max(filter(None, reversed(totals)), key=lambda spent: (spent.calls, spent.usd), default=None)
         self._on_change()
+
+
+def _successes(rows: Sequence[Row], threshold: float) -> list[Row]:
+    return [
+        row
+        for row in rows
+        if row.error is None and row.score >= threshold and isinstance(row.prediction, Mapping)
+        if row.prediction.get(BOOTSTRAPPED, True)  # None if it called no predictor
+    ]
 
 
 def _feedback(row: Row) -> str:

@@ -13,7 +13,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from meshnode.optimization.cost_rules import is_confirmed, is_like, next_on_target
-from meshnode.optimization.held_out import MIN_TEST, why_worse
+from meshnode.optimization.held_out import MIN_TEST, is_worse, why_worse
 from meshnode.optimization.results import HeldOut
 from meshnode.optimization.search_space import Trial, best_of, digest
 
@@ -104,6 +104,11 @@ def verdict(trials: Sequence[Trial], target: float | None, evidence: Evidence | 
             break
     best = _best_by_score(trials, evidence.winners)
     return Verdict(best, evidence.tests.get(best.number, _UNTESTED).held_out, wanted)
+
+
+def is_in_doubt(tested: HeldOut | None) -> bool:
+    """Return whether a result may be worse than its base, although its test, if any, was too small to show that."""
+    return tested is None or (tested.difference < 0 and not is_worse(tested))
 
 
 def _contenders(

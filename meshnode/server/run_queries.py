@@ -36,6 +36,7 @@ from meshnode.optimization.results import summary
 from meshnode.optimization.search_space import Trial
 from meshnode.optimization.tradeoff import trade_offs
 from meshnode.programs.dspy_state import for_display
+from meshnode.programs.nearest_demos import fixed_demos
 from meshnode.programs.state_validation import MODEL
 from meshnode.runs import StoredRun, title_of
 from meshnode.storage import default_url, open_runs
@@ -121,7 +122,7 @@ def describe(params: Mapping[str, str], meshes: Meshes = None) -> dict[str, Any]
             scores = run.scores() if not trials else []
             done, failed = len(scores), sum(one.failed for one in scores)
         history = run.history()
-        demos = data.get("state", {}).get("demos", ()) if run.run.kind == SELECTION else ()
+        demos = fixed_demos(data.get("state", {})) if run.run.kind == SELECTION else ()
         is_running = run_status(run.run) == "running"  # if so, skip what reads every row
         return {
             **_run_summary(run.run),

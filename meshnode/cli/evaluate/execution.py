@@ -59,12 +59,7 @@ class HttpProgramClient(ProgramClient):
 
     def check_models(self, models: Sequence[str]) -> None:
         """Compare the names with the node's list."""
-        from meshnode.evaluation.pinning import unknown_model
-
-        names = {one["model"] for one in get(self._node, "/models")}
-        for model in models:
-            if names and not may_be_offered(model, names):
-                raise unknown_model(model, names)
+        check_offered(self._node, models)
 
     def evaluate(
         self, program: str, examples: Examples, options: dict[str, Any], on_row: OnRow, *, keep: bool | None
@@ -136,3 +131,13 @@ def request_chunks(options: dict[str, Any], examples: Examples) -> Iterator[byte
             chunk.clear()
     if chunk:
         yield bytes(chunk)
+
+
+def check_offered(node: MeshConnection, models: Sequence[str]) -> None:
+    """Raise UnknownMethod for a model that is not in the node's list."""
+    from meshnode.evaluation.pinning import unknown_model
+
+    names = {one["model"] for one in get(node, "/models")}
+    for model in models:
+        if names and not may_be_offered(model, names):
+            raise unknown_model(model, names)

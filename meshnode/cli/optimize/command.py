@@ -16,6 +16,7 @@ from meshnode.cli.connection.flags import APP_HELP, app_options, check_app_flags
 from meshnode.cli.connection.mesh_connection import MeshConnection
 from meshnode.cli.optimize.costs import estimate
 from meshnode.cli.optimize.report import report
+from meshnode.cli.optimize.search_options import teacher_option, test_option, test_share_option, train_option
 from meshnode.cli.optimize.view import live_view
 from meshnode.cli.runs.detached import check_detach, detach_options, submit_detached
 from meshnode.core.text.parse_values import json_or_text
@@ -52,16 +53,10 @@ if TYPE_CHECKING:
     help="How many candidates to try [20].",
 )
 @budget_option(description="Stop with the best state so far once the whole run has spent this much on models.")
-@click.option("--train", metavar="FILE", help="Take demos from this file. Without it, they come from DATA.")
-@click.option(
-    "--test", metavar="FILE", help="Report the result's score on these examples, which the search never sees."
-)
-@click.option(
-    "--test-share",
-    metavar="F",
-    type=click.FloatRange(0, 0.5, max_open=True),
-    help="Without --test, set this share of DATA aside instead; 0 for none [0.25].",
-)
+@teacher_option
+@train_option
+@test_option
+@test_share_option
 @click.option(
     "--race/--no-race", default=None, help="Drop candidates that trail (the default), or score each on every example."
 )
@@ -162,6 +157,7 @@ def optimize(
         "test": None if testing is None else list(testing.examples),
         "test_share": test_share,
         "race": race,
+        "teacher": settings.pop("teacher"),
         "max_demos": settings.pop("max_demos"),
         "retrieve": settings.pop("retrieve") or None,
     }

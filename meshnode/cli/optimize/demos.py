@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
 
-from meshnode.cli.common.dataset_options import columns_option, data_argument, precheck_files
-from meshnode.cli.common.file_options import FILE
+from meshnode.cli.common.dataset_options import CheckedDataset, columns_option, data_argument, precheck_files
+from meshnode.cli.common.file_options import FILE, read_state
 from meshnode.cli.common.integer_or_word import IntegerOrWord
 from meshnode.cli.common.options import budget_option, json_option
 from meshnode.cli.common.output import print_json, print_line, print_status, reserve_stdout
@@ -17,16 +16,19 @@ from meshnode.cli.common.warning_output import print_warning, warn_of_input
 from meshnode.cli.connection.flags import app_option, check_app_flags, mesh_options
 from meshnode.cli.connection.http_client import get, post, post_for_lines
 from meshnode.cli.connection.mesh_connection import MeshConnection
+from meshnode.cli.optimize.search_options import teacher_option, test_option, test_share_option, train_option
+from meshnode.cli.optimize.selection_estimate import estimate_selection, print_estimate, warn_of_labels
 from meshnode.cli.optimize.selection_file import read_selection
 from meshnode.cli.optimize.selection_report import describe_tolerance, print_selection, report_selection, round_view
 from meshnode.cli.runs.detached import check_detach, detach_options, submit_detached
 from meshnode.cli.runs.resume_hint import with_resume_hint
 from meshnode.core.text.counts import counted
 from meshnode.core.text.suggestions import did_you_mean
-from meshnode.errors import MeshError, UnknownMethod
+from meshnode.errors import ConfigError, MeshError, UnknownMethod
 
 if TYPE_CHECKING:
     from meshnode.optimization.demos import Selection
+    from meshnode.optimization.demos.given_data import GivenData
 
 proof_argument = click.argument("file", type=click.Path(exists=True, dir_okay=False, path_type=Path))
 
@@ -60,11 +62,12 @@ def demos() -> None:
 @click.option("--deadline", "deadline_s", metavar="S", type=float, help="The time limit in seconds [none].")
 @budget_option(description="Pause once the selection has spent this much on models.")
 @click.option("--random-seed", "seed", metavar="N", type=int, help="The seed of all random choices [0].")
+@teacher_option
+@train_option
+@test_option
+@test_share_option
 @click.option(
-    "--test-share",
-    metavar="F",
-    type=click.FloatRange(0, 0.5, max_open=True),
-    help="Set this share of DATA aside for the held-out score; 0 for none [0.25].",
+    "--base", metavar="STATE.json", type=FILE, help="Start from this state, and keep it if the result is clearly worse."
 )
 @click.option("--resume", "run", metavar="RUN", help="Resume a selection that was stopped.")
 @click.option("--out", type=FILE, help="Write the demos and their proof to this file, for DSPy's load or --state.")
@@ -78,6 +81,9 @@ def select(
     data: tuple[str, ...],
     columns: tuple[str, ...],
     metrics: tuple[str, ...],
+    train: str | None,
+    test: str | None,
+    base: Path | None,
     out: Path | None,
     dry_run: bool,
     detach: bool,
@@ -92,8 +98,8 @@ def select(
     """
     from meshnode.cli.common.output_files import check_outputs
     from meshnode.cli.evaluate.clients import program_client
-    from meshnode.evaluation.table_export import plain
-    from meshnode.optimization.demos.request import sampled, selection_request
+    from meshnode.cli.evaluate.execution import check_offered
+    from meshnode.optimization.demos.request import selection_request
     from meshnode.optimization.demos.result import ALL_ZERO
 
     metric, *others = metrics or ("exact",)
@@ -104,21 +110,26 @@ def select(
     if node.app is not None and settings["run"] is not None:
         raise click.BadParameter("cannot be combined with --app; use `meshnode runs resume`", param_hint="--resume")
     options = {name: value for name, value in settings.items() if value is not None}  # earlier releases know fewer
-    selection_request(program, {"k": options["k"]})  # so that a dry run rejects it too
-    given = precheck_files(data, columns, metric)
-    check_outputs({"--out": out}, given.paths)
-    if given.warning:
-        warn_of_input(given.warning)
-    examples = [plain(one) for one in given.examples]
-    train = list(sampled(examples, options.get("seed", 0)))
-    if len(train) < len(examples):
-        print_status(
-            f"the data is large, so the selection uses a random {len(train):,} of its {len(examples):,} examples"
-        )
-    if estimate := _estimate(program, len(train), options, node):
-        _print_estimate(estimate, options.get("tolerate"))
+    selection_request(program, {"k": options["k"], "teacher": options.get("teacher")})  # so that a dry run rejects them
+    files = {"train": data} if train is None else {"train": (train,), "val": data}
+    if test is not None:
+        files["test"] = (test,)
+    sets = {name: precheck_files(paths, columns, metric) for name, paths in files.items()}
+    check_outputs({"--out": out}, [base, *(path for one in sets.values() for path in one.paths)])
+    mismatches = [one.warning for one in sets.values() if one.warning]
+    for warning in mismatches:
+        warn_of_input(warning)
+    if base is not None:
+        options["base"] = read_state(base, "--base", ConfigError)
+    if "teacher" in options:
+        check_offered(node, [options["teacher"]])
+    given = _sampled(sets, options.get("seed", 0))
+    options |= given.by_name()
+    examples = options.pop("train")
+    if estimate := estimate_selection(program, given, options, node):
+        print_estimate(estimate, options)
     if dry_run:
-        _warn_of_labels(train, metric, options["k"])
+        warn_of_labels(examples, metric, options["k"])
         if not estimate:
             hint = did_you_mean(program, (one["name"] for one in get(node, "/programs")), end=" ")
             raise UnknownMethod(f"no node can run {program!r}; {hint}see `meshnode programs`")
@@ -130,15 +141,15 @@ def select(
         reserve_stdout()
     if detach:
         client = program_client(node, detach=True)
-        submit_detached(program, train, [submission], node=node, client=client, as_json=as_json, notify=notify)
+        submit_detached(program, examples, [submission], node=node, client=client, as_json=as_json, notify=notify)
         return
     if node.app is not None:
-        found = _wait(program_client(node, detach=True).submit(program, train, submission), node, as_json)
+        found = _wait(program_client(node, detach=True).submit(program, examples, submission), node, as_json)
     else:
-        found = _select_attached({"program": program, "train": train, "metric": metric, **options}, node)
+        found = _select_attached({"program": program, "train": examples, "metric": metric, **options}, node)
     report_selection(found, out, as_json=as_json)
     scores = [*found["scores"], *(one["score"] for one in found.get("sizes", ()))]
-    if not any(scores) and given.warning is None:
+    if not any(scores) and not mismatches:
         print_warning(ALL_ZERO.format(program=program, metric=metric))  # an earlier release does not list it
 
 
@@ -203,56 +214,18 @@ def _wait(status: dict[str, Any], node: MeshConnection, as_json: bool) -> dict[s
         raise
 
 
-def _warn_of_labels(examples: list[Any], metric: str, k: Any) -> None:
-    """Give a dry run the warnings of a real one, as far as the metric or a column's name shows the labels."""
-    from meshnode.optimization.demo_fields import DemoFields, named_labels
-    from meshnode.optimization.demo_labels import DemoLabels
-    from meshnode.optimization.demos.label_coverage import uncovered_labels
+def _sampled(sets: dict[str, CheckedDataset], seed: int) -> GivenData:
+    """Read the sets of `GivenData`, as far as a selection can use them."""
+    from meshnode.evaluation.table_export import plain
+    from meshnode.optimization.demos.given_data import GivenData
 
-    fields = DemoFields(outputs=sorted(named_labels({name for one in examples for name in one}, metric)))
-    labels = DemoLabels(examples, fields)
-    for warning in (uncovered_labels(labels, k), *labels.warnings()):
-        print_warning(warning)
-
-
-def _estimate(program: str, examples: int, options: dict[str, Any], node: MeshConnection) -> dict[str, int]:
-    """Return the runs, nodes and tolerated liars of a selection; empty if no node has the program."""
-    from meshnode.optimization.demos.coordinator import BOUNDED_FORMAT
-    from meshnode.optimization.demos.estimate import TEST_SHARE, estimated_runs, liars_for
-
-    members = [one for one in get(node, "/members?releases") if one["role"] == "node" and one["state"] != "left"]
-    hosts = members if node.app is not None else ()
-    nodes = sum(bool(one.get("accepts_apps")) and one["state"] == "alive" for one in hosts)
-    nodes = nodes or sum(len(one["nodes"]) for one in get(node, "/programs") if one["name"] == program)
-    if not nodes or not examples:
-        return {}
-    is_upgraded = all(one.get("format", 0) >= BOUNDED_FORMAT for one in members)
-    tolerate: Any = options.get("tolerate") if is_upgraded else "max"
-    runs = partial(estimated_runs, examples, nodes, options["k"], test_share=options.get("test_share", TEST_SHARE))
-    return {
-        "runs": runs(tolerate=tolerate),
-        "runs_if_scores_vary": runs(tolerate=tolerate, scores_vary=True),
-        "runs_without_checks": runs(tolerate=0 if is_upgraded else "max"),
-        "nodes": nodes,
-        "tolerated": liars_for(nodes, tolerate),
-    }
-
-
-def _print_estimate(estimate: dict[str, int], asked: int | str | None) -> None:
-    runs = estimate["runs"]
-    most = estimate["runs_if_scores_vary"]
-    liars = estimate["tolerated"]
-    print_status(
-        f"estimate: up to {runs:,} program runs on {estimate['nodes']} of the mesh's nodes"
-        + (f", or {most:,} if repeating a run can change its score" if most > runs else "")
-        + "; more if runs fail"
-    )
-    if liars:
-        least = estimate["runs_without_checks"]
-        remedy = f"with --tolerate 0, up to {least:,} runs" if least < runs else "upgrade all nodes for --tolerate"
-        print_status(f"to tolerate {counted(liars, 'lying node')}, {liars + 1} nodes make each scoring run; {remedy}")
-    if isinstance(asked, int) and liars < asked:
-        print_status(f"warning: --tolerate {asked} needs {3 * asked + 1} nodes, so the selection tolerates {liars}")
+    whole = GivenData.of({name: [plain(one) for one in found.examples] for name, found in sets.items()})
+    sample = whole.sampled(seed)
+    used = len(sample.joined())
+    total = len(whole.joined())
+    if used < total:
+        print_status(f"the data is large, so the selection uses a random {used:,} of its {total:,} examples")
+    return sample
 
 
 def _plain(chosen: Selection) -> dict[str, Any]:

@@ -67,7 +67,8 @@ def _is_file(source: str) -> bool:
 def _check_tested(result: dict[str, Any], force: bool) -> None:
     from meshnode.optimization.held_out import why_worse
 
-    if (why := why_worse(result)) is None:
+    why = why_worse(result)
+    if why is None or result.get("kept_base"):  # the state of such a selection is its base
         return
     if not force:
         raise InvalidInput(f"this state is worse than its base: {why}; add --force to promote it anyway")

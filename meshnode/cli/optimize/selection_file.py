@@ -10,7 +10,7 @@ import codecs
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from meshnode.cli.optimize.result_file import needs_dspy_file, write_file
+from meshnode.cli.optimize.result_file import needs_dspy_file, write_file, write_state
 from meshnode.errors import InvalidInput
 
 if TYPE_CHECKING:
@@ -28,6 +28,8 @@ def write_selection(found: dict[str, Any], out: Path) -> Path | None:
         content |= state
     about = {"hosts": found.get("hosts", {}), "held_out": found.get("held_out"), "inputs": found.get("inputs", [])}
     about["sizes"] = found.get("sizes", [])
+    if found.get("has_base"):
+        about["has_base"] = True
     about["has_dspy_file"] = needs_dspy_file(out, content, state)
     if base := found.get("base"):
         about |= {"base": base, "models": {name: one["lm"] for name, one in predictors_in(state).items() if one["lm"]}}
@@ -35,6 +37,19 @@ def write_selection(found: dict[str, Any], out: Path) -> Path | None:
     about["digests"] = prompt_digests(content, {**(base or {}), "demos": found["demos"]})
     is_plain_state = not (state or found["proof"] or base)
     return write_file(out, content, state, {} if is_plain_state else {SELECTION: about})
+
+
+def write_base(found: dict[str, Any], out: Path) -> None:
+    """Write the base that a `Selection` has kept, as `optimize` does. The proof is of other demos, so it stays out."""
+    from meshnode.programs.dspy_state import predictors_in
+    from meshnode.programs.state_validation import MODEL
+
+    base = found["base"]
+    saved = None
+    if found["dspy_state"]:
+        lms = {name: one["lm"] for name, one in predictors_in(found["dspy_state"]).items()}
+        saved = {"state": found["dspy_state"], "models": {base[MODEL]: lms} if MODEL in base else {}}
+    write_state(base, out, saved)
 
 
 def read_selection(file: Path) -> Selection:
@@ -49,7 +64,13 @@ def read_selection(file: Path) -> Selection:
     from meshnode.optimization.demos.result import TriedSize
     from meshnode.optimization.results import HeldOut
 
-    kinds = {"hosts": dict[str, str], "inputs": list[str], "held_out": HeldOut | None, "sizes": list[TriedSize]}
+    kinds = {
+        "hosts": dict[str, str],
+        "inputs": list[str],
+        "held_out": HeldOut | None,
+        "sizes": list[TriedSize],
+        "has_base": bool,
+    }
     try:
         data = file.read_bytes().removeprefix(codecs.BOM_UTF8)
         content = msgspec.json.decode(data, type=dict)
@@ -59,7 +80,9 @@ def read_selection(file: Path) -> Selection:
     except UNDECODABLE as error:
         raise InvalidInput(f"{file} is not a proof: {error}; give a file that `demos select --out` wrote") from None
     if proof is None:
-        raise InvalidInput(f"{file} is not a proof; only demos that several nodes have selected have one")
+        raise InvalidInput(
+            f"{file} is not a proof; only demos that several nodes have selected have one, and a kept base has none"
+        )
     chosen = of_proof(proof)
     if content.get("demos", chosen.demos) != chosen.demos or not _has_demos(content, chosen):
         raise InvalidInput(f"the demos in {file} differ from those that its proof selects")

@@ -21,7 +21,7 @@ from meshnode.cli.common.output import (
 from meshnode.cli.common.warning_output import print_once, print_warning, print_warnings
 from meshnode.cli.optimize.report import held_out_pairs
 from meshnode.cli.optimize.result_file import print_loading
-from meshnode.cli.optimize.selection_file import write_selection
+from meshnode.cli.optimize.selection_file import write_base, write_selection
 from meshnode.core.text.counts import counted
 from meshnode.core.text.money import amount
 from meshnode.core.text.terminal_escaping import visible
@@ -73,7 +73,9 @@ def report_selection(found: dict[str, Any], out: Path | None, *, as_json: bool) 
     loadable = None
     written = None
     try:
-        if out is not None and has_result:
+        if out is not None and found.get("kept_base"):
+            write_base(found, out)
+        elif out is not None and has_result:
             loadable = write_selection(found, out)
             written = out
     finally:  # a file that cannot be written must not lose the result
@@ -84,6 +86,10 @@ def report_selection(found: dict[str, Any], out: Path | None, *, as_json: bool) 
         print_status(f"the spend may lack the last calls of {', '.join(absent)}, which could not be reached")
     if not has_result:
         raise MeshError("no demo was selected; give more examples, or raise --deadline")
+    if found.get("kept_base"):
+        if out is not None:
+            print_status(f"{out} has the base, and therefore no proof")
+        return
     if found["proof"] is None:
         from meshnode.optimization.demos.result import NOT_AGREED
 
@@ -100,9 +106,12 @@ def print_selection(found: dict[str, Any], *, as_json: bool, is_brief: bool = Fa
 
     print_verdict = print_status if as_json else print_line
     tested = found.get("held_out")
-    if _chose_no_demos(found):
+    has_base = bool(found.get("has_base"))
+    if found.get("kept_base"):
+        print_verdict("The base is kept: the program scores clearly better as it was than with the selected demos.")
+    elif _chose_no_demos(found):
         print_verdict("No demos were selected: in the search, the program did at least as well without them.")
-    elif tested and tested["difference"] < 0:
+    elif tested and tested["difference"] < 0 and not has_base:
         doubt = " That may be chance." if tested["difference_interval"][1] >= 0 else ""
         print_verdict(
             f"The program scores better without demos: {tested['base_score']:.2f}, against {tested['score']:.2f} with "
@@ -112,12 +121,13 @@ def print_selection(found: dict[str, Any], *, as_json: bool, is_brief: bool = Fa
         print_json(found)
         return
     search_score = 100 * found["scores"][0] if found["scores"] and not found.get("sizes") else None
-    scores = selection_score_pairs(tested, len(found["demos"]), search_score)
+    scores = selection_score_pairs(tested, len(found["demos"]), search_score, has_base=has_base)
     if not (tested or found.get("run")):  # a bare proof does not say whether it was measured
         del scores["improvement"]
     print_pairs(scores)
     print_sizes(found.get("sizes", ()), len(found["demos"]))
-    _print_demos(found, FIRST_DEMOS if is_brief else len(found["demos"]), file)
+    if not found.get("kept_base"):
+        _print_demos(found, FIRST_DEMOS if is_brief else len(found["demos"]), file)
     pairs = {
         "decided": found["decided"],
         "digest": found["digest"],
@@ -130,12 +140,14 @@ def print_selection(found: dict[str, Any], *, as_json: bool, is_brief: bool = Fa
     print_pairs({name: value for name, value in pairs.items() if value})
 
 
-def selection_score_pairs(tested: dict[str, Any] | None, demos: int | None, search: float | None) -> dict[str, object]:
+def selection_score_pairs(
+    tested: dict[str, Any] | None, demos: int | None, search: float | None, *, has_base: bool
+) -> dict[str, object]:
     """Return the held-out score, the gain and, if it is given, the score of the search, for `print_pairs`."""
-    pairs = held_out_pairs(tested, 1, "{:.2f} without demos")
+    pairs = held_out_pairs(tested, 1) if has_base else held_out_pairs(tested, 1, "{:.2f} without demos")
     if not tested:
-        pairs["improvement"] = "not measured; a held-out score needs 40 examples, and a --test-share above 0"
-    elif demos == 0:
+        pairs["improvement"] = "not measured; a held-out score needs 40 examples, and a --test-share above 0, or --test"
+    elif demos == 0 and not has_base:
         pairs["improvement"] = "none; this is the program without demos"
     return pairs | ({} if search is None else {"search score": f"{search:.2f}, which is optimistic"})
 

@@ -91,8 +91,10 @@ def _outcome_pairs(run: Run) -> dict[str, object]:
     tested = held_out_pairs(summary["held_out"], summary["best"]) if "held_out" in summary else {}
     if run.kind == "selection" and has_score:
         search = None if tested else summary["score"]
-        tested = selection_score_pairs(summary.get("held_out"), summary.get("demos"), search)
-        shown = {name: value for name, value in shown.items() if name not in ("score", "best")}
+        tested = selection_score_pairs(
+            summary.get("held_out"), summary.get("demos"), search, has_base="has_base" in summary
+        )
+        shown = {name: value for name, value in shown.items() if name not in ("score", "best", "has_base")}
     labels = {name: _SUMMARY.get(name, name.replace("_", " ")) for name in summary}
     return tested | {labels.get(name, name): value for name, value in shown.items()}
 

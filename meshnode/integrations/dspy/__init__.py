@@ -19,6 +19,8 @@
     forward_scheduler    picks a node for each call
     journal              persists finished calls for resuming
     consensus, demos     DemoConsensus and its worker side
+    selection_states     the student and the teacher of DemoConsensus, as nodes run them
+    search_arguments     the arguments of DSPy's random search, for DemoConsensus and Optimize
     cache, cache_setup   DSPy's cache, shared across the mesh
     optimizers           parallel Evaluate, BootstrapFewShot and RandomSearch
     wide_gepa            GEPA with concurrent reflections

@@ -57,9 +57,8 @@ def other_model_warning(app: App, program: str, instead: str) -> str:
     mine = dspy.settings.lm
     if mine is None:
         return ""
-    # Without @app.lm the global setting applies, since `dspy.context` is per thread.
-    effective = Context().run(lambda: dspy.settings.lm) if app.lm_builder is None else _model_of(app)
-    if effective is None or isinstance(effective, Exception) or _traits(mine) == _traits(effective):
+    effective = default_model(app)
+    if effective is None or is_same_model(mine, effective):
         return ""
     origin = "dspy.configure" if app.lm_builder is None else "@app.lm"
     return (
@@ -67,6 +66,18 @@ def other_model_warning(app: App, program: str, instead: str) -> str:
         f"in DSPy, {mine.model}{' with other settings' if mine.model == effective.model else ''}; for "
         f"your model, use {instead}"
     )
+
+
+def default_model(app: App) -> Any:
+    """Return the model of an app's programs when they are called by name; None if it is unknown."""
+    # Without @app.lm the global setting applies, since `dspy.context` is per thread.
+    lm = Context().run(lambda: dspy.settings.lm) if app.lm_builder is None else _model_of(app)
+    return None if isinstance(lm, Exception) else lm
+
+
+def is_same_model(lm: Any, other: Any) -> bool:
+    """Return whether two models send the same requests. other: may be None."""
+    return other is not None and _traits(lm) == _traits(other)
 
 
 def _model_of(app: App) -> Any:

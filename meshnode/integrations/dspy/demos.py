@@ -90,6 +90,12 @@ def show(module: Any, demos: Sequence[Any], classes: Classes) -> None:
             predictors[name].demos = [dspy.Example(with_media(decode_fields(one, classes), signature)) for one in shown]
 
 
+def hide_example(module: Any, inputs: Mapping[str, Any], as_json: Callable[[Any], Mapping[str, Any]]) -> None:
+    """Remove a teacher's demos that have these inputs, or it would copy the answer. as_json: gives their form."""
+    for predictor in module.predictors():
+        predictor.demos = [demo for demo in predictor.demos if not inputs.items() <= as_json(dict(demo)).items()]
+
+
 def steps_of(module: Any, trace: Iterable[Any]) -> list[Step]:
     """Return the steps in DSPy's trace of a module's run."""
     names = {id(predictor): name for name, predictor in module.named_predictors()}
@@ -126,9 +132,11 @@ class BootstrappedProgram:
         """Run the teacher, which the call may change. Errors from the program or metric propagate."""
         original = current_options().original
         typed = TypedExample(self._types, copy.deepcopy(example), original)  # the program may change its inputs
+        own = as_saved({column: example[column] for column in typed.columns.values()})
         if self._options.labelled:  # without its own example, or it would copy the answer
-            own = as_saved({column: example[column] for column in typed.columns.values()})
             show(self._module, [one for one in self._options.labelled if not own.items() <= one.items()], {})
+        else:
+            hide_example(self._module, own, as_saved)
         with self._context():
             prediction = run_example(self._types, self._module, typed)
             trace = list(dspy.settings.trace)

@@ -40,3 +40,8 @@ def lm_caches(lm: Any) -> frozenset[str]:
 def mark_compiled(program: Any) -> None:
     """Mark a program as compiled, so that optimizers keep its demos when it is a submodule or teacher."""
     program._compiled = True
+
+
+def is_compiled(program: Any) -> bool:
+    """Return whether a program has that mark."""
+    return bool(getattr(program, "_compiled", False))

@@ -113,6 +113,14 @@ class Link:
         self._at_build[name] = self._snapshots(name)
         return built.fresh()  # a copy, so that changes can be detected against the original
 
+    def built(self, name: str) -> Any:
+        """Return a program as `build` has made it. It must not be changed."""
+        return self._built[name].program.program
+
+    def changed_attributes(self, name: str, module: Any) -> str:
+        """Name the attributes of a program that differ from its build, and that no state holds; "" if none does."""
+        return program_attributes.names(program_attributes.changed_since_built(self._built[name].program, module))
+
     def fits(self, name: str, module: Any) -> bool:
         """Return whether nodes can reproduce this program from their own build plus a state."""
         built = self._built[name]

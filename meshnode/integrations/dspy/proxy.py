@@ -27,6 +27,7 @@ log = get_logger("meshnode.dspy")
 _LOCAL = "_meshnode_local_class"
 _NAME = "_meshnode_program"
 _SLOTS = "_meshnode_slots"
+_LINK = "_meshnode_link"
 
 
 def remote(link: Link, name: str, program: Any = None) -> Any:
@@ -72,6 +73,12 @@ def program_of(program: Any) -> str | None:
     return getattr(type(program), _NAME, None)
 
 
+def link_of(program: Any) -> Link:
+    """Return the link of a remote program."""
+    link: Link = getattr(type(program), _LINK)()
+    return link
+
+
 def slots_of(program: Any) -> int | None:
     """Return the worker slots that can run a program or one of its submodules, or None if it has none on a mesh."""
     return max((getattr(type(part), _SLOTS)() for part in submodules(program) if is_remote(part)), default=0) or None
@@ -108,6 +115,7 @@ def proxied(link: Link, name: str, base: type) -> type:
         "__doc__": base.__doc__,
         _LOCAL: base,
         _NAME: name,
+        _LINK: staticmethod(lambda: link),
         _SLOTS: staticmethod(lambda: slots_for(link.mesh, name, {})),
         "forward": forward,
         "__deepcopy__": deepcopy,

@@ -32,10 +32,11 @@ from meshnode.errors import BudgetUsedUp, InvalidInput
 from meshnode.evaluation.metrics.results import measure
 from meshnode.evaluation.results import Spent
 from meshnode.evaluation.scheduler.messages import RunTask, TaskError, TaskReply
-from meshnode.integrations.dspy.demos import demos_of, steps_of
+from meshnode.integrations.dspy.demos import demos_of, hide_example, steps_of
 from meshnode.integrations.dspy.label_types import choices_of
 from meshnode.integrations.dspy.nearest import WithNearestDemos
 from meshnode.integrations.dspy.recording import MetricsUsageTracker
+from meshnode.integrations.dspy.search_arguments import ScriptTeacher
 from meshnode.integrations.dspy.structure import named_predictors
 from meshnode.integrations.dspy.wide_gepa import propose_whole
 from meshnode.integrations.dspy_patches import hooks, table
@@ -64,6 +65,7 @@ class ScriptProgram:
     """An `InProcessProgram` for a DSPy module. It runs in the DSPy context in which it was created; `close` it.
 
     models: the candidates' LMs by name. budget_usd: no task starts if this much is spent, or may be by running ones.
+    teacher: makes the demos, in place of the module.
     """
 
     def __init__(
@@ -75,6 +77,7 @@ class ScriptProgram:
         models: Mapping[str, Any] = {},
         reflection_lm: Any = None,
         budget_usd: float | None = None,
+        teacher: ScriptTeacher | None = None,
     ) -> None:
         if budget_usd is not None:
             hooks.require(table.METERING)
@@ -88,6 +91,7 @@ class ScriptProgram:
         if not self._arguments:
             raise InvalidInput("the metric must be a function of (example, prediction, trace=None)")
         self._budget_usd = budget_usd
+        self._teacher = teacher
         self._examples: list[Any] = []
         self._numbers: dict[bytes, int] = {}
         self._runs: dict[int, dict[str, Any]] = {}  # by trace key, in the format of DSPy's trajectories
@@ -116,7 +120,9 @@ class ScriptProgram:
 
     def build(self, state: State) -> Any:
         """Return a copy of the module in a state."""
-        module = self._student.deepcopy()
+        return self._in_state(self._student.deepcopy(), state)
+
+    def _in_state(self, module: Any, state: State) -> Any:
         for name, predictor in module.named_predictors():  # without those of compiled submodules
             if "demos" in state:
                 predictor.demos = [one for demo in fixed_demos(state) if (one := self._demo(demo, name)) is not None]
@@ -239,10 +245,13 @@ class ScriptProgram:
         observer = TaskObserver(TaskOptions(cache=options.cache))
         reply = TaskReply(observed=Observed((fact("models", options.model, {}),)), is_paid=True)
         try:
-            module, lm = self._running_copy(shown, options.model, options.cache)
+            if BOOTSTRAP in state and self._teacher is not None:
+                module, settings = self._teacher_to_run(self._teacher, state, example, uses_cache=options.cache)
+            else:
+                module, settings = self._running_copy(shown, options.model, options.cache)
             if isinstance(module, WithNearestDemos):
                 module = module.for_call(**example.inputs())
-            with dspy.context(lm=lm, trace=trace, **{OBSERVER_SETTING: observer}):
+            with dspy.context(**{**settings, "trace": trace, OBSERVER_SETTING: observer}):
                 prediction = module(**example.inputs())
             reply = replace(reply, prediction=pack({TRACE: key}), account=Account(tally.take()))  # without a judge
             reply = replace(reply, observed=Observed((fact("models", options.model, {}),), cached=observer.cached > 0))
@@ -256,14 +265,20 @@ class ScriptProgram:
             reply = replace(reply, error=TaskError.from_exception(error))
         return replace(reply, seconds=time.perf_counter() - started)
 
-    def _copy_to_run(self, state: bytes | None, model: str, uses_cache: bool) -> tuple[Any, Any]:
-        """Return the module and the default LM for a state's tasks, which share them as those of `dspy.Evaluate` do."""
-        module, lm = self.build(_state_of(state, model)), dspy.settings.lm
-        if uses_cache:
-            return module, lm
-        for predictor in named_predictors(module).values():
-            predictor.lm = predictor.lm and predictor.lm.copy(cache=False)
-        return module, lm and lm.copy(cache=False)
+    def _copy_to_run(self, state: bytes | None, model: str, uses_cache: bool) -> tuple[Any, dict[str, Any]]:
+        """Return the module and the settings for a state's tasks, which share them as those of `dspy.Evaluate` do."""
+        return _ready(self.build(_state_of(state, model)), {}, uses_cache=uses_cache)
+
+    def _teacher_to_run(
+        self, teacher: ScriptTeacher, state: State, example: Any, *, uses_cache: bool
+    ) -> tuple[Any, dict[str, Any]]:
+        """Return the module and the settings with which the user's teacher runs on an example."""
+        module = teacher.module.deepcopy()
+        if not teacher.keeps_demos:
+            module = self._in_state(module, {"demos": fixed_demos(state)})
+        hide_example(module, _as_row(example.inputs()), _as_row)
+        strongest = {"lm": self._models[state[MODEL]]} if MODEL in state else {}
+        return _ready(module, {**strongest, **teacher.settings}, uses_cache=uses_cache)
 
     def _teacher_state(self, state: State, number: int) -> State:
         """Return a teacher's state without the demos from which it could copy this example's answer."""
@@ -334,6 +349,16 @@ class _Batch:
 
     def __init__(self, trajectories: Sequence[Mapping[str, Any]]) -> None:
         self.trajectories = trajectories
+
+
+def _ready(module: Any, settings: Mapping[str, Any], *, uses_cache: bool) -> tuple[Any, dict[str, Any]]:
+    """Return a module and its settings with the default LM. Without the cache, their LMs are replaced by copies."""
+    lm = settings.get("lm", dspy.settings.lm)
+    if not uses_cache:
+        lm = lm and lm.copy(cache=False)
+        for predictor in named_predictors(module).values():
+            predictor.lm = predictor.lm and predictor.lm.copy(cache=False)
+    return module, {**settings, "lm": lm}
 
 
 def _described(name: str, signature: Any) -> Predictor:

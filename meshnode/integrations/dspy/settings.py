@@ -28,15 +28,26 @@ _FORBIDDEN = "interpreter_factory"
 def describe(classes: Classes) -> dict[str, Any]:
     """Serialize the current settings that a node needs. Raises NotSerializable if one is not serializable."""
     encoded = {}
-    for name, value in dspy.settings.copy().items():
-        if name in _HANDLED_ELSEWHERE or name.startswith("_") or (name in _DEFAULTS and value == _DEFAULTS[name]):
-            continue
+    for name, value in _changed().items():
         if name == _FORBIDDEN:
-            if value is not None:
-                raise NotSerializable(f"the setting {name}")
-            continue
+            raise NotSerializable(f"the setting {name}")
         encoded[name] = encode(value, classes, name=f"the setting {name}")
     return encoded
+
+
+def changed_names() -> list[str]:
+    """Return the current settings, besides the model, that may change what a program does."""
+    built_in = [name for name in ("adapter", "rm") if dspy.settings.get(name) is not None]
+    return sorted([*built_in, *_changed()])
+
+
+def _changed() -> dict[str, Any]:
+    defaults = {**_DEFAULTS, _FORBIDDEN: None}
+    return {
+        name: value
+        for name, value in dspy.settings.copy().items()
+        if not (name in _HANDLED_ELSEWHERE or name.startswith("_") or (name in defaults and value == defaults[name]))
+    }
 
 
 def read(given: Any, classes: Classes) -> dict[str, Any]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
-from collections.abc import Callable, Coroutine, Iterable, Sequence
+from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import closing
 from typing import Any, Literal, TypeVar
@@ -24,6 +24,7 @@ from meshnode.integrations.dspy.nearest import WithNearestDemos
 from meshnode.integrations.dspy.proxy import slots_of
 from meshnode.integrations.dspy.report import OMITS_MODEL, Report, attach, loading_advice
 from meshnode.integrations.dspy.script_program import ScriptProgram
+from meshnode.integrations.dspy.search_arguments import candidates_of, mix_of, refuse_others, teacher_of
 from meshnode.integrations.dspy.structure import named_predictors
 from meshnode.integrations.dspy.wide_gepa import MeshGEPA
 from meshnode.jobs.sizes import job_sizes
@@ -36,6 +37,7 @@ from meshnode.optimization.reflective import width_for_threads
 from meshnode.optimization.request import InProcessRequest, optimization_request
 from meshnode.optimization.results import OptimizationResult, summary
 from meshnode.optimization.state_precheck import no_predictors
+from meshnode.optimization.teaching import Teaching
 from meshnode.programs.state_validation import MODEL
 from meshnode.programs.tasks.run_context import run_context
 
@@ -44,6 +46,7 @@ log = get_logger("meshnode.dspy")
 T = TypeVar("T")
 
 TASK_TIMEOUT_S = 86_400.0  # a thread cannot be stopped; the LMs have their own timeouts
+MAX_TRIALS = 20
 
 
 class Optimize(Teleprompter):
@@ -61,6 +64,13 @@ class Optimize(Teleprompter):
     retrieve: also try showing each input its nearest examples. If that wins, the result wraps the module, which is its
         attribute `program`, and its file is read by `meshnode.dspy.load`.
     num_threads: by default DSPy's, or the mesh's slots for a program from `mesh.remote`. seed: of all random choices.
+
+    These are as in `dspy.BootstrapFewShotWithRandomSearch`, whose other arguments are refused with a remedy.
+    teacher_settings: the `dspy.context` of the runs that become demos, such as `dict(lm=big)`.
+    metric_threshold: the score from which a run becomes a demo; by default, one near the best.
+    max_bootstrapped_demos, max_labeled_demos: the most runs in a prompt, and the size to which labeled examples fill
+        it. They replace `max_demos`.
+    num_candidate_programs: replaces `max_trials`.
     """
 
     def __init__(
@@ -71,12 +81,33 @@ class Optimize(Teleprompter):
         target: float | None = None,
         reflection_lm: Any = None,
         budget_usd: float | None = None,
-        max_trials: int = 20,
+        max_trials: int = MAX_TRIALS,
         max_demos: int | Literal["auto"] | None = None,
         retrieve: bool = False,
         num_threads: int | None = None,
         seed: int = 0,
+        teacher_settings: Mapping[str, Any] | None = None,
+        metric_threshold: float | None = None,
+        max_bootstrapped_demos: int | None = None,
+        max_labeled_demos: int | None = None,
+        num_candidate_programs: int | None = None,
+        **unsupported: Any,
     ) -> None:
+        refuse_others("Optimize", unsupported)
+        self.teacher_settings = teacher_settings
+        self.metric_threshold = metric_threshold
+        self._mix = mix_of(max_bootstrapped_demos, max_labeled_demos)
+        if self._mix is not None:
+            if max_demos is not None or retrieve:
+                raise InvalidInput(
+                    "max_bootstrapped_demos and max_labeled_demos exclude max_demos and retrieve; leave out one pair"
+                )
+            max_demos = self._mix.size
+        candidates = candidates_of(num_candidate_programs)
+        if candidates is not None:
+            if max_trials != MAX_TRIALS:
+                raise InvalidInput("num_candidate_programs and max_trials both limit the candidates; give only one")
+            max_trials = candidates + 1  # the teacher's
         lms = [lms] if isinstance(lms, dspy.BaseLM | str) else list(lms or ())
         if not all(isinstance(lm, dspy.BaseLM) for lm in [*lms, *filter(None, [reflection_lm])]):
             raise InvalidInput("lms and reflection_lm take models, such as dspy.LM('openai/gpt-4o-mini')")
@@ -93,6 +124,8 @@ class Optimize(Teleprompter):
         trainset: Iterable[Any],
         valset: Iterable[Any] | None = None,
         testset: Iterable[Any] | None = None,
+        teacher: Any = None,
+        **unsupported: Any,
     ) -> Any:
         """Return a copy of `student` in its best state, with a `Report` in `report`. A clearly better base wins.
 
@@ -100,9 +133,11 @@ class Optimize(Teleprompter):
 
         trainset: for demos and reflections. valset: scores the candidates; by default, half of `trainset`.
         testset: by default, a quarter of `valset` or `trainset`, if that makes 10 examples.
+        teacher: a program with the same predictors, whose runs become the demos. It keeps its own demos and models.
 
         Raises InvalidInput, or MeshError if no example succeeds or an outage does not end.
         """
+        refuse_others("compile", unsupported)
         if isinstance(student, dspy.Module) and not named_predictors(student):
             raise InvalidInput(no_predictors(type(student).__name__))
         if not isinstance(student, dspy.Module) or not student.predictors():
@@ -114,13 +149,18 @@ class Optimize(Teleprompter):
             models[f"{lm.model} ({number})" if lm.model in models else lm.model] = lm
         threads = self.num_threads or slots_of(student) or dspy.settings.num_threads
         options: dict[str, Any] = {"models": models, "reflection_lm": self.reflection_lm, "budget_usd": self.budget_usd}
+        options["teacher"] = teacher_of(student, teacher, self.teacher_settings, self._mix)
+        teaching = None
+        if any(one is not None for one in (options["teacher"], self._mix, self.metric_threshold)):
+            teaching = Teaching(mix=self._mix)
         warnings = RunWarnings(log.warning, active_warnings.get())
         with closing(ScriptProgram(student, self.metric, threads, **options)) as program:
             if program.unpriced and len(models) > 1:
                 warnings.add(f"{program.unpriced[0]} has no list price, so lms are taken to be listed cheapest first")
             own = student.predictors()[0].lm or dspy.settings.lm
             base = next(({MODEL: name} for name, lm in models.items() if lm is own), {})
-            found = self._search(program, type(student).__name__, base, list(models), trainset, valset, testset)
+            given = {"base": base, "models": list(models), "teacher": teaching}
+            found = self._search(program, type(student).__name__, given, trainset, valset, testset)
             is_worse = held_out.is_worse(found.held_out, meets_target=found.meets_target)
             chosen = found.trials[0 if is_worse else found.best]
             best = program.build(chosen.candidate.state)
@@ -155,20 +195,20 @@ class Optimize(Teleprompter):
         self,
         program: ScriptProgram,
         name: str,
-        base: dict[str, str],
-        models: list[str],
+        given: Mapping[str, Any],
         trainset: Iterable[Any],
         valset: Iterable[Any] | None,
         testset: Iterable[Any] | None,
     ) -> OptimizationResult:
         train = program.rows(trainset, "trainset")
+        val = [] if valset is None else program.rows(valset, "valset")
         options: dict[str, Any] = {
             "metric": "metric",
             "strategy": "bootstrap",
-            "base": base,
-            "train": None if valset is None else train,
+            **given,
+            "threshold": self.metric_threshold,
+            "train": train if val else None,
             "test": None if testset is None else program.rows(testset, "testset"),
-            "models": models,
             "retrieve": self.retrieve,
             "distributed": False,
             "task_timeout_s": TASK_TIMEOUT_S,
@@ -180,9 +220,8 @@ class Optimize(Teleprompter):
                 "options": {"width": width_for_threads(program.slots)},
                 "reflection_model": self.reflection_lm.model,
             }
-        scored = train if valset is None else program.rows(valset, "valset")
         request = InProcessRequest(**asdict(optimization_request(name, options)), program=program)
-        found = _wait_for(run_optimization(lone_mesh(name, program.slots), name, scored, request, None))
+        found = _wait_for(run_optimization(lone_mesh(name, program.slots), name, val or train, request, None))
         if all(trial.has_failed for trial in found.trials):
             raise MeshError(f"no example succeeded with any candidate: {found.trials[0].error}")
         return found
@@ -209,7 +248,7 @@ class GEPA(MeshGEPA):
             used = base.rows([*options["trainset"], *(options.get("valset") or ())], "trainset")
             inputs = find_inputs(given, base.inputs, {"demos": base.demos})
             inputs = inputs.with_copies([*given, *used])
-            test = unseen_part(given, [*used, *(one for one in given if inputs.key(one) in inputs.seen)], inputs)
+            test = unseen_part(given, used, inputs)
             best = super().compile(student, **options)
             before = after = _wait_for(_rows_of(base, test))
         if best.dump_state() != student.dump_state():

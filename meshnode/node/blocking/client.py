@@ -341,11 +341,11 @@ class BlockingMesh:
         made: MeshGEPA = self._dspy("wide_gepa").MeshGEPA(metric, mesh_threads=self._threads, **options)
         return made
 
-    def DemoConsensus(self, **options: Any) -> DemoConsensus:  # noqa: N802 - an optimizer as those above
+    def DemoConsensus(self, metric: Any, **options: Any) -> DemoConsensus:  # noqa: N802 - as above
         """Return an optimizer that selects demos by consensus: `mesh.DemoConsensus(metric="exact").compile(…)`."""
         node = self._node
         make = self._dspy("consensus").DemoConsensus
-        made: DemoConsensus = make(node.mesh, node.demos, node.app, self._run, **options)
+        made: DemoConsensus = make(node.mesh, node.demos, node.app, self._run, metric=metric, **options)
         return made
 
     def share_cache(self) -> SharedCache:

@@ -6,12 +6,14 @@ Two or three nodes hold the same round with f = 0, which tolerates crashes only.
     chosen.demos, chosen.digest, chosen.decided, chosen.reason
 
     select            the service and its API                request            its options
-    selection_run     the stored run, fallback and test      coordinator        opens and supervises rounds
+    selection_run     the stored run and its fallback        coordinator        opens and supervises rounds
     participation     joins other nodes' rounds              validator          propose, score, commit, reveal, vote
     round_data        sources of demos and the scoring set   sequence_search    races sequences of candidates
     program_runner    generates and scores candidates        size_search        chooses the number of demos
     run_queue         queues a node's scoring runs           round_evaluations  runs the program as evaluations do
 
+    given_data        the user's examples, and their division into a scoring set, a train set and a test set
+    base_comparison   compares the selected demos with the base
     messages          the requests between nodes
     shared_scoring    divides the scoring runs among the validators
     pace              finds the validators that are too slow or too small for a task

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+from typing import NamedTuple
+
 from consensus.machines.rounds import MAX_VALIDATORS
 from meshnode.evaluation.racing import FIRST_BATCH
 from meshnode.optimization import ladder
 from meshnode.optimization.demos.round_spec import DEFAULT_K, MAX_SCORED, RUNS, DemoCount, Tolerance
 from meshnode.optimization.held_out import MIN_TEST
+from meshnode.optimization.teaching import Teaching
 
 DEFAULT_LIARS = 1
 TEST_SHARE = 0.25
@@ -19,6 +22,26 @@ AHEAD_SHARE = 0.05  # of those: the most runs that idle slots make ahead of the 
 MIN_SAMPLE = 4 * MIN_TEST  # the fewest examples that have a held-out test
 BUDGET_SHARE = 0.85  # the rest covers an error in the price
 TEACHER_COST = 2  # in runs, at least; by default its prompt has twice the demos
+MAX_COMPARED = 64  # scoring examples on which a result is compared with its base, if the test leaves a doubt
+
+
+class Splits(NamedTuple):
+    """The numbers of examples in a train set and a test set that the user has given; 0 for one that is split off."""
+
+    train: int = 0
+    test: int = 0
+
+    def size(self, examples: int, k: DemoCount) -> int:
+        """Return the examples by which a search is sized. A train set counts only as far as it supplies demos."""
+        return examples + min(self.train, max(ladder.TOP, 2 * usual_demos(k)))
+
+
+NO_SPLITS = Splits()
+
+
+def usual_demos(k: DemoCount) -> int:
+    """Return the number of demos by which a run is priced, and a teacher is sized."""
+    return k if isinstance(k, int) else DEFAULT_K
 
 
 def held_out_count(examples: int, share: float = TEST_SHARE) -> int:
@@ -116,19 +139,36 @@ def estimated_runs(
     scores_vary: bool = False,
     test_share: float = TEST_SHARE,
     tolerate: Tolerance = None,
+    splits: Splits = NO_SPLITS,
 ) -> int:
     """Return the most program runs on all nodes together, if none fails. scores_vary: between runs of one example."""
     nodes = min(nodes, MAX_VALIDATORS)
     liars = liars_for(nodes, tolerate)
     limit = run_limit(nodes, liars, runs)
-    tested = held_out_count(examples, test_share)
+    aside = 0 if splits.test else held_out_count(examples, test_share)
+    size = splits.size(examples, k)
     if isinstance(k, int):
-        sources = source_count(examples, k)
-        distinct = search_budget(examples, limit) + ahead_budget(examples, limit)
+        sources = source_count(size, k)
+        distinct = search_budget(size, limit) + ahead_budget(size, limit)
+    elif splits.train:
+        sources = min(ladder.TOP, splits.train)
+        distinct = ladder_examples(examples, sources, limit) * len(ladder.usual_sizes(sources))
     else:
-        sources = ladder.top_size(examples - tested)
-        scored = ladder_examples(examples - tested - sources, sources, limit)
+        sources = ladder.top_size(examples - aside)
+        scored = ladder_examples(examples - aside - sources, sources, limit)
         distinct = scored * len(ladder.usual_sizes(sources))
     copies = (2 if scores_vary else 1) * liars + 1
     # A source runs once, unless helpers that may lie run it for a slow node.
-    return SETUP_RUNS * nodes + copies * (sources + distinct) + 2 * tested
+    return SETUP_RUNS * nodes + copies * (sources + distinct) + 2 * (splits.test or aside)
+
+
+def most_sources(size: int, k: DemoCount, train: int) -> int:
+    """Return the most examples that become candidates. size: see `Splits`. train: 0 without a train set."""
+    most = source_count(size, k) if isinstance(k, int) else ladder.TOP
+    return min(most, train or size)
+
+
+def teacher_runs(sources: int, k: DemoCount) -> tuple[int, int]:
+    """Return the fewest and the most runs of a teacher's model, including the one that checks it."""
+    teaching = Teaching()
+    return 1 + min(sources, teaching.wanted(usual_demos(k))), 1 + min(sources, teaching.max_runs(usual_demos(k)))

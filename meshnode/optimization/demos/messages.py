@@ -110,6 +110,7 @@ class SelectDemos(Request[SelectionUpdate], array_like=True, frozen=True):
     The response streams progress updates and ends with the selection. derives_deadline: `deadline_s` is only for a
     node of an earlier release; others have no deadline then. options: see `RemoteSelectOptions`.
     warnings: the caller's own, about its input. Unless this is None, new ones are streamed as they arise.
+    data: packed `InlineData`, if any.
     """
 
     command: ClassVar[str] = "mesh.demos.select"
@@ -128,6 +129,7 @@ class SelectDemos(Request[SelectionUpdate], array_like=True, frozen=True):
     derives_deadline: bool = False
     options: dict[str, Any] = msgspec.field(default_factory=dict)
     warnings: list[str] | None = None
+    data: bytes = b""
 
 
 class GetRecentRounds(Request[list[RoundProgress]], array_like=True, frozen=True):

@@ -10,7 +10,7 @@ import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
-from itertools import cycle
+from itertools import chain, cycle, repeat
 from typing import Any, NamedTuple, TypeAlias
 
 import msgspec
@@ -19,7 +19,7 @@ from consensus.selection.candidates import MAX_DEMO_BYTES, MAX_LARGE_DEMO_BYTES,
 from consensus.selection.choice import Weights
 from consensus.selection.ranking import MAX_SCORE, Ranked
 from meshnode.core.text.redaction import hide_in_text
-from meshnode.errors import AppError, InvalidInput, MeshTimeout, RemoteError
+from meshnode.errors import AppError, InvalidInput, MeshError, MeshTimeout, RemoteError
 from meshnode.evaluation.failures import is_infrastructure_failure
 from meshnode.evaluation.options import NO_METRIC
 from meshnode.evaluation.outage_handler import GoodExamples
@@ -33,20 +33,23 @@ from meshnode.optimization.demos.provenance import demo_json, encode_demo
 from meshnode.optimization.demos.result import TriedSize
 from meshnode.optimization.demos.round_data import RoundData, needs_teacher
 from meshnode.optimization.demos.round_evaluations import Call, RoundEvaluations
-from meshnode.optimization.demos.round_spec import BOOTSTRAPPED, THRESHOLD, TRACED, RoundSpec
+from meshnode.optimization.demos.round_spec import BOOTSTRAPPED, DEFAULT_K, THRESHOLD, TRACED, RoundSpec
 from meshnode.optimization.demos.run_queue import RunQueue
 from meshnode.optimization.demos.scoring_runs import Outcome, Positions, Run, scores_by_sequence
 from meshnode.optimization.demos.sequence_search import SequenceSearch
 from meshnode.optimization.demos.size_search import SizeSearch
-from meshnode.optimization.demos.teacher_runs import teacher_keys, teacher_score
+from meshnode.optimization.demos.teacher_runs import teacher_score
 from meshnode.optimization.demos.trace import LABELED, trace_of
 from meshnode.optimization.demos.tried_sizes import tried_size
 from meshnode.optimization.held_out import Example
 from meshnode.optimization.no_signal import no_signal_error
 from meshnode.optimization.score_scale import demo_threshold
+from meshnode.optimization.teacher_check import warn_of_failures
 from meshnode.optimization.teacher_demos import contradicts, is_perfect, with_labels
+from meshnode.optimization.teaching import batch_end
 from meshnode.programs.dspy_state import AUGMENTED, BARE, CODED
 from meshnode.programs.tasks.result import TaskError
+from meshnode.recovery import Reason
 
 CHECKED_EXAMPLES = 12  # if the program fails on all of them, this node abstains
 CHECKED_SIZES = (4, 0, 16, 1)  # if the size is to be chosen: many demos may overflow, and few may not teach the format
@@ -118,18 +121,41 @@ class CandidateRunner:
         helpers: the nodes that make the runs instead of this one.
         """
         examples = [self.data.whole_sources[index] for index in indices]
-        attempts = await self._attempts(examples, until, helpers)
+        wanted, most = self._teacher_share(indices)
+        attempts: list[_Attempt | None] = []
+        end = batch_end(0, wanted, most)
+        found = self._candidates(examples, attempts)
+        while end > len(attempts):
+            attempts = await self._attempts(examples[:end], until, helpers)  # the earlier ones are remembered
+            found = self._candidates(examples, attempts)
+            end = batch_end(end, wanted - sum(trace != LABELED for _, trace in found), most)
+        if self._task.teaching is not None and self._task.teaching.mix is not None:
+            found += self._candidates(examples[:end], [])  # see `MixedCandidates`
+        return list(dict.fromkeys(found))
+
+    def _teacher_share(self, indices: Sequence[int]) -> tuple[int, int]:
+        """Return the successful runs that are wanted of these sources, and on how many of them the teacher may run."""
+        teaching = self._task.teaching
+        if teaching is None:
+            return len(indices), len(indices)
+        k = DEFAULT_K if self._task.is_auto else self.data.k
+        return sum(at < teaching.wanted(k) for at in indices), sum(at < teaching.max_runs(k) for at in indices)
+
+    def _candidates(
+        self, examples: Sequence[Example], attempts: Sequence[_Attempt | None]
+    ) -> list[tuple[bytes, bytes]]:
+        """Return the (demo, trace) pairs of these examples. attempts: those on the first ones."""
         scores = [one.score for one in attempts if one is not None]
         threshold = self._threshold(scores)
         encode, limit = (encode_demo, MAX_LARGE_DEMO_BYTES) if self._task.is_upgraded else (demo_json, MAX_DEMO_BYTES)
         found = []
-        for example, run in zip(examples, attempts, strict=True):
+        for example, run in zip(examples, chain(attempts, repeat(None)), strict=False):
             forms = [(encode(self.data.fields.as_demo(example)), LABELED)]
             is_good = run is not None and (bool(run.score) if threshold is None else run.score >= threshold)
             if run is not None and is_good and (demo := self._demo_of(run, example, scores)) is not None:
                 forms.insert(0, (encode(demo), trace_of(run.steps)))
             found += [pair for pair in forms if demo_error(pair[0], limit) is None][:1]
-        return list(dict.fromkeys(found))
+        return found
 
     def _threshold(self, scores: Sequence[float]) -> float | None:
         """Return the score from which one of these runs is a success; None for any but 0."""
@@ -158,13 +184,21 @@ class CandidateRunner:
         f = max_liars(nodes)
         limit = run_limit(nodes, liars, self._task.runs)
         has_success = any(one.trace != LABELED for one in merged)
+        mixed = data.mixed(merged)
+        if mixed is not None and not (mixed.runs or mixed.mix.labeled):
+            raise MeshError(
+                "the metric accepted none of the teacher's runs; give a stronger teacher, or max_labeled_demos above 0",
+                reason=Reason.NO_SIGNAL,
+            )
         if self._task.is_auto:
             if demos := data.longest_list(merged, nodes, f):
                 return SizeSearch(demos, len(data.scored), limit, seed, has_success=has_success)
-        elif groups := data.groups_of(merged):
+        elif groups := data.groups_of(merged, mixed):
             chooser = data.chooser(merged, data.k, weights, f)
             budget = search_budget(data.size, limit)
-            return SequenceSearch(chooser, groups, data.k, len(data.scored), budget, seed, has_success=has_success)
+            return SequenceSearch(
+                chooser, groups, data.k, len(data.scored), budget, seed, has_success=has_success, mixed=mixed
+            )
         raise InvalidInput("no example can be a demo; shorten the examples, and upgrade all nodes")
 
     async def rank(
@@ -240,16 +274,20 @@ class CandidateRunner:
         task, evaluations = self._task, self.evaluations
         if not needs_teacher(task, self.data.sources):
             return [None] * len(examples)
-        keys = teacher_keys(task.metric, task.threshold, self.data.sources[: task.labelled])
-        teacher = evaluations.state({"demos": evaluations.base.get("demos", []), **keys})
+        teacher = evaluations.teacher_state(self.data.sources)
+        model = evaluations.teacher_model
         probes = GoodExamples()  # a copy, because the teacher's runs cannot be repeated with a metric
         probes.extend(evaluations.settings.good_examples or ())
 
         async def run(given: Sequence[Mapping[str, Any]], state: bytes | None, metric: str) -> list[Row | None]:
-            calls = [Call.of(example, state) for example in given]
-            running = run_with_help(evaluations, calls, helpers, metric=metric, keep_results=True, good_examples=probes)
+            calls = [Call.of(example, state, model) for example in given]
+            running = run_with_help(
+                evaluations, calls, helpers, metric=metric, model=model, keep_results=True, good_examples=probes
+            )
             await finishes(running, until)
-            rows = (evaluations.rows.get(call.key) for call in calls)
+            rows = [evaluations.rows.get(call.key) for call in calls]
+            if task.teaching is not None:
+                warn_of_failures(filter(None, rows))
             return [row if row and row.error is None and isinstance(row.prediction, Mapping) else None for row in rows]
 
         first = None
@@ -265,6 +303,8 @@ class CandidateRunner:
                 else None
                 for one in made
             ]
+        if task.teaching is not None and task.predictors:  # every run has failed
+            return [None] * len(examples)
         if task.is_auto and first is not None and all(first.prediction.keys() <= one.keys() for one in examples):
             return [None] * len(examples)
         return list(map(_plain_attempt, examples, await run(examples, evaluations.state({}), task.metric)))

@@ -2,9 +2,7 @@
 
 import asyncio
 import contextlib
-import json
-import random
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from itertools import islice
 from typing import Annotated, Any, TypedDict
 
@@ -15,10 +13,9 @@ from consensus.selection.agreement import Rules
 from consensus.selection.choice import Weights
 from meshnode.core.run_warnings import warn
 from meshnode.core.text.json_text import from_json, to_common_json
-from meshnode.core.text.suggestions import other_case
 from meshnode.errors import InvalidInput
 from meshnode.evaluation.budget_check import inspect_program, needs_budget_check
-from meshnode.evaluation.dataset import original_of
+from meshnode.evaluation.dataset import Examples
 from meshnode.evaluation.options import (
     FLAG,
     FUNCTION,
@@ -33,6 +30,7 @@ from meshnode.evaluation.options import (
     check_program_and_metric,
     validated,
 )
+from meshnode.evaluation.pinning import require_model
 from meshnode.evaluation.request import PreparedRun, RunRequest, normalized, run_settings
 from meshnode.evaluation.state_loading import state_as_object
 from meshnode.mesh import Mesh
@@ -42,14 +40,13 @@ from meshnode.optimization.data_split import find_inputs
 from meshnode.optimization.demo_fields import find_fields
 from meshnode.optimization.demo_labels import DemoLabels
 from meshnode.optimization.demos.estimate import TEST_SHARE
+from meshnode.optimization.demos.given_data import GivenData
 from meshnode.optimization.demos.label_coverage import uncovered_labels
 from meshnode.optimization.demos.progress import RoundProgress
-from meshnode.optimization.demos.provenance import demo_json
 from meshnode.optimization.demos.round_data import can_be_demo
 from meshnode.optimization.demos.round_spec import (
     DEFAULT_K,
     FIRST_VERSION,
-    MAX_DATA_BYTES,
     MAX_DEADLINE_S,
     MAX_EXAMPLE_BYTES,
     RUNS,
@@ -57,19 +54,21 @@ from meshnode.optimization.demos.round_spec import (
     Tolerance,
 )
 from meshnode.optimization.history import VERSION
-from meshnode.optimization.options import DEMO_COUNT
-from meshnode.optimization.request import INPUTS, examples_digest
-from meshnode.optimization.run_version import version_of_job, version_of_nodes, warn_of_earlier_rules
+from meshnode.optimization.options import DEMO_COUNT, TEACHER
+from meshnode.optimization.request import INPUTS, SEEN, examples_digest
+from meshnode.optimization.run_version import require_upgraded, version_of_job, version_of_nodes, warn_of_earlier_rules
 from meshnode.optimization.search_space import SEARCH_VERSION
 from meshnode.optimization.search_versions import rules_of
 from meshnode.optimization.state_precheck import no_predictors
 from meshnode.optimization.teacher import missing_outputs
+from meshnode.optimization.teaching import Teaching, teaching_of
 from meshnode.programs.adapters import Predictor
 from meshnode.programs.state_validation import split_model
 from meshnode.storage.runs import NAME, Runs
 
 KIND = "selection"
 COLUMNS = "columns"  # in a run's settings: the program's name for each column in another letter case
+HAS_BASE = "has_base"  # likewise; see `Selection`
 INSPECTION_PART = 0.1  # of a deadline, at most
 
 _TOLERATE = Rule(
@@ -82,6 +81,7 @@ class _CommonOptions(TypedDict, total=False):
     seed: Annotated[int, Rule(lambda given: isinstance(given, int) and abs(given) < 2**63, "a 64-bit integer")]
     test_share: Annotated[float, _SHARE]
     tolerate: Annotated[Tolerance, _TOLERATE]
+    teacher: Annotated[str | None, TEACHER]
     name: str | None
     budget_usd: float | None
     tags: Mapping[str, str] | None
@@ -94,10 +94,36 @@ class RemoteSelectOptions(_CommonOptions, total=False):
     run: str | None
 
 
-class SelectOptions(RemoteSelectOptions, total=False):
+class InlineData(TypedDict, total=False):
+    """`_DataOptions` as another process gives them. A string would be read as a path on this node."""
+
+    val: list[dict[str, Any]] | None
+    test: list[dict[str, Any]] | None
+    base: dict[str, Any] | None
+
+
+def inline_data(options: Any) -> InlineData:
+    """Return the `InlineData` among the options that another process has sent. Raises InvalidInput."""
+    try:
+        return msgspec.convert(options, InlineData)
+    except msgspec.ValidationError:
+        raise InvalidInput("select: give val and test as lists of objects, and base as an object") from None
+
+
+class _DataOptions(TypedDict, total=False):
+    val: "Examples | None"
+    test: "Examples | None"
+    base: Any
+
+
+class SelectOptions(RemoteSelectOptions, _DataOptions, total=False):
     """The further options of `Demos.select`.
 
-    seed: of all random choices; by default 0. test_share: of the examples, set aside for `Selection.held_out`.
+    teacher: the mesh model whose successful runs become demos. Scores and the result use the program's own model.
+    val: the examples that score the demos, which then all come from `train`; by default, a part of `train`.
+    test: the examples for `Selection.held_out`. test_share: without them, the share of `val` or `train` to set aside.
+    base: the state to start from, as for `optimize`. It is kept if the result is clearly worse.
+    seed: of all random choices; by default 0.
     tolerate: the number of lying nodes to check scores against, or "max" for a third of the nodes; by default 1, from
     four nodes up. Each adds one run of every example.
     name, budget_usd, tags, task_timeout_s, run, keep: as for `evaluate`. store: as its option `runs`.
@@ -109,7 +135,7 @@ class SelectOptions(RemoteSelectOptions, total=False):
     on_run: Annotated[Callable[[str], None] | None, FUNCTION]
 
 
-class _Arguments(_CommonOptions, total=False):
+class _Arguments(_CommonOptions, _DataOptions, total=False):
     k: Annotated[DemoCount, DEMO_COUNT]
     metric: Annotated[str, Rule(lambda given: isinstance(given, str), "the name of a metric of the app")]
     weights: Weights | None
@@ -129,7 +155,10 @@ class _AllOptions(_Arguments, SelectOptions, total=False):
 
 
 class SelectionRequest(RunRequest, frozen=True, kw_only=True):
-    """The arguments of `Demos.select`, with their defaults. state: JSON. max_runs: its argument `runs`."""
+    """The arguments of `Demos.select`, with their defaults. max_runs: its argument `runs`.
+
+    state: the JSON of its `state` or `base`. is_base_given: it is the latter.
+    """
 
     k: DemoCount = DEFAULT_K
     metric: str = "exact"
@@ -142,6 +171,10 @@ class SelectionRequest(RunRequest, frozen=True, kw_only=True):
     seed: int = 0
     test_share: float = TEST_SHARE
     tolerate: Tolerance = None
+    teaching: Teaching | None = None
+    val: "Examples | None" = None
+    test: "Examples | None" = None
+    is_base_given: bool = False
     on_progress: Callable[[RoundProgress], None] | None = None
     on_run: Callable[[str], None] | None = None
 
@@ -161,6 +194,12 @@ def selection_request(program: str, options: Mapping[str, Any]) -> SelectionRequ
     fields["max_runs"], fields["runs"] = fields.get("runs", RUNS), fields.pop("store", None)
     for declared in (RunOptions, AttachedOptions):
         check_options(declared, fields)
+    fields["teaching"] = teaching_of(fields.pop("teacher", None))
+    base = fields.pop("base", None)
+    if base is not None:
+        if fields.get("state"):
+            raise InvalidInput("base and state both give the state to start from; leave out state")
+        fields |= {"state": base, "is_base_given": True}
     fields["state"] = to_common_json(state_as_object(fields["state"])) if fields.get("state") else b""
     try:
         fields["weights"] = msgspec.convert(fields.get("weights"), Weights | None)
@@ -180,6 +219,7 @@ class Description(msgspec.Struct, frozen=True):
     predictors: tuple[Predictor, ...] | None = None
     saved_state: dict[str, Any] | None = None
     gaps: tuple[str, ...] = ()
+    demos: tuple[Any, ...] = ()
 
 
 async def describe_program(mesh: Mesh, program: str, request: SelectionRequest) -> Description:
@@ -198,27 +238,31 @@ async def describe_program(mesh: Mesh, program: str, request: SelectionRequest) 
 async def prepare(
     mesh: Mesh,
     program: str,
-    examples: Sequence[Mapping[str, Any]],
+    data: GivenData,
     request: SelectionRequest,
     described: Description | None = None,
 ) -> PreparedRun:
     """Find out which fields the program takes, and return the run's settings. Raises InvalidInput."""
-    if not examples:
-        raise InvalidInput("the training set is empty; give at least one example")
     version = await _version_for(mesh, request)
     identity = run_settings(request.metric, request.state or None)
     identity |= {name: getattr(request, name) for name in ("k", "seed", "test_share")}
-    identity["train"] = examples_digest(examples)
+    identity |= {name: examples_digest(examples) for name, examples in data.by_name().items()}
+    if request.teaching is not None:
+        identity["teacher"] = request.teaching.name
+        if request.teaching.model and request.run is None:
+            await require_model(mesh, request.teaching.model)
     if version > FIRST_VERSION:  # an earlier release would test on other examples; the suffix makes it refuse the run
         identity["train"] += f" v{version}"
     described = described or await describe_program(mesh, program, request)
     if described.predictors == ():
         raise InvalidInput(no_predictors(program))
     names = set(described.inputs or ()).union(*(one.inputs + one.outputs for one in described.predictors or ()))
-    fields = {name for one in examples for name in one}
-    columns = {column: name for name in sorted(names - fields) if (column := other_case(name, fields - names))}
-    examples = renamed(examples, columns)
-    inputs = find_inputs(examples, described.inputs, None)
+    columns = data.other_cases(names)
+    data = data.renamed(columns)
+    examples = data.train
+    base: dict[str, Any] = from_json(request.state or b"{}")
+    inputs = await asyncio.to_thread(find_inputs, data.joined(), described.inputs, [base, {"demos": described.demos}])
+    data.check_columns(described.inputs or ())
     roles = await asyncio.to_thread(find_fields, examples, inputs.names, described.predictors or (), request.metric)
     demos = map(roles.as_demo, examples) if rules_of(version).follows_labels else examples
     needed = min(len(examples), request.k if isinstance(request.k, int) else 1)
@@ -233,6 +277,8 @@ async def prepare(
         warn(missing_outputs(described.predictors or (), {name for one in examples for name in one}))
         warn_of_earlier_rules(version)
     details = {NAME: request.name, INPUTS: list(inputs.names), COLUMNS: columns or None, VERSION: version}
+    if request.is_base_given or described.demos or base.get("demos"):
+        details |= {HAS_BASE: True, SEEN: list(inputs.seen) or None}
     return PreparedRun(KIND, program, identity, details)
 
 
@@ -241,22 +287,7 @@ async def _version_for(mesh: Mesh, request: SelectionRequest) -> int:
     if isinstance(request.run, str):
         stored = await stored_settings(request.run, request.runs)
         return int(stored.get(VERSION, FIRST_VERSION))
+    if request.teaching is not None or request.val is not None:  # no earlier release has run this search
+        require_upgraded(mesh, "a train set of its own" if request.teaching is None else "a teacher")
+        return SEARCH_VERSION
     return await version_of_job(max(FIRST_VERSION, version_of_nodes(mesh, SEARCH_VERSION)), FIRST_VERSION)
-
-
-def renamed(examples: Sequence[Mapping[str, Any]], columns: Mapping[str, str]) -> Sequence[Mapping[str, Any]]:
-    """Return the examples with the program's names for these columns, because DSPy matches a demo's fields exactly."""
-    if not columns:
-        return examples
-    return [{columns.get(name, name): value for name, value in one.items()} for one in examples]
-
-
-def sampled(examples: Sequence[Mapping[str, Any]], seed: int) -> Sequence[Mapping[str, Any]]:
-    """Return the examples, or a random sample of them if they do not fit in one message."""
-    sizes = [len(json.dumps(from_json(demo_json(one)))) + 2 + len(original_of(one) or b"") for one in examples]
-    order, left, taken = random.Random(seed).sample(range(len(sizes)), len(sizes)), MAX_DATA_BYTES, []
-    for index in order:
-        if sizes[index] <= left:
-            taken.append(index)
-            left -= sizes[index]
-    return [examples[index] for index in sorted(taken)]

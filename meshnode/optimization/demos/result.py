@@ -56,9 +56,11 @@ class Selection(msgspec.Struct, frozen=True, kw_only=True):
 
     The proof does not cover these. warnings: all of the run's warnings.
     warning: those that arose during the search and its test, such as a short deadline, in one string.
-    held_out: the scores with and without the demos on examples that the search never saw; None if there were too few.
+    held_out: the scores of the demos and of the base on examples that the search never saw; None if there were too few.
+    has_base: the base was given, or has demos. Otherwise it is the program without any.
+    kept_base: that base is clearly better. `state` and `dspy_state` are then the base's, and `demos` were rejected.
     run: the id of the stored run. spent: on models; None without a request, or if a session or job paid.
-    dspy_state: a DSPy program's state with these demos, for its `load_state`. hosts: the proposers' names, by node id.
+    dspy_state: a DSPy program's `state`, in the form for its `load_state`. hosts: the proposers' names, by node id.
     base: the state to which the demos were added. inputs: the fields that the program takes.
     sizes: each number of demos that was tried, the largest first.
     """
@@ -84,6 +86,13 @@ class Selection(msgspec.Struct, frozen=True, kw_only=True):
     tolerated: int | None = None
     sizes: list[TriedSize] = []
     warnings: list[str] = []
+    has_base: bool = False
+    kept_base: bool = False
+
+    @property
+    def state(self) -> dict[str, Any]:
+        """The state to use: the base with the selected demos, or the unchanged base if that is clearly better."""
+        return dict(self.base) if self.kept_base else {**self.base, "demos": self.demos}
 
     @property
     def score(self) -> float:

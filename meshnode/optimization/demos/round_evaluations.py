@@ -26,6 +26,7 @@ from meshnode.evaluation.scheduler.node_tracker import Distributed
 from meshnode.evaluation.scheduler.plan import SchedulerLimits
 from meshnode.mesh import Mesh
 from meshnode.optimization.demos.round_spec import RoundSpec
+from meshnode.optimization.demos.teacher_runs import teacher_keys
 from meshnode.programs.nearest_demos import fields_or_text
 from meshnode.programs.state_validation import split_model
 
@@ -40,9 +41,11 @@ class Call(NamedTuple):
     key: bytes
 
     @classmethod
-    def of(cls, example: Mapping[str, Any], state: bytes | None) -> Call:
-        """Build a call with its key."""
-        return cls(example, state, hashlib.sha256(pack(dict(example)) + (state or b"")).digest())
+    def of(cls, example: Mapping[str, Any], state: bytes | None, model: str | None = None) -> Call:
+        """Build a call with its key. model: tells a teacher's run from the program's."""
+        return cls(
+            example, state, hashlib.sha256(pack(dict(example)) + (state or b"") + (model or "").encode()).digest()
+        )
 
 
 class Memory(NamedTuple):
@@ -99,6 +102,20 @@ class RoundEvaluations:
         """Return the program's state with these keys replaced."""
         return to_common_json({**self.base, **additions}, fields_or_text) if self.base or additions else None
 
+    def teacher_state(self, labeled: Sequence[Mapping[str, Any]]) -> bytes | None:
+        """Return the state in which a DSPy program's runs make demos. It sees the first of these examples."""
+        spec = self._spec
+        keys = teacher_keys(spec.metric, spec.threshold, labeled[: spec.labelled])
+        if spec.teaching is not None and spec.teaching.state:
+            return to_common_json(msgspec.json.decode(spec.teaching.state) | keys, fields_or_text)
+        return self.state({"demos": self.base.get("demos", []), **keys})
+
+    @property
+    def teacher_model(self) -> str | None:
+        """The mesh model of the runs that make demos; None for the program's own."""
+        teaching = self._spec.teaching
+        return teaching.model if teaching is not None and teaching.model else self.settings.model
+
     @property
     def run_s(self) -> float:
         """The median time of the latest uncached successes. Without any: 0, or infinity if overdue."""
@@ -133,7 +150,7 @@ class RoundEvaluations:
             call = calls[row.index]
             prediction = row.prediction if settings.keep_results else None
             self.rows[call.key] = Row(row.index, row.score, prediction, row.error, uses=row.uses, cached=row.cached)
-            if row.error is None and not (row.cached or helpers):
+            if row.error is None and not (row.cached or helpers) and settings.model == self.settings.model:
                 self._durations_s.append(row.seconds)
             if row.error is None and not row.score and settings.metric == spec.metric:
                 self.last_zero = call.example, row.prediction

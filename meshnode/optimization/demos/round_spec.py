@@ -9,6 +9,7 @@ import msgspec
 
 from meshnode.optimization.demo_fields import DemoFields, find_fields
 from meshnode.optimization.search_versions import SearchRules, rules_of
+from meshnode.optimization.teaching import Teaching
 from meshnode.programs.adapters import Predictor
 from meshnode.programs.tasks.run_code import RunCode
 
@@ -61,6 +62,8 @@ class RoundSpec(msgspec.Struct, frozen=True):
     originals: those that the examples have (`dataset.original_of`), by `round_data.example_digest`.
 
     Releases up to 0.8 do not know these. version: see `search_versions`. has_threshold: the user has set it.
+    teaching: the user's teacher. sources: if set, demos come from these packed examples, and `train` only scores them.
+    `examples` is then a `Splits.size`.
     """
 
     round_id: str
@@ -94,6 +97,8 @@ class RoundSpec(msgspec.Struct, frozen=True):
     originals: Mapping[bytes, bytes] = {}
     version: int = FIRST_VERSION
     has_threshold: bool = False
+    teaching: Teaching | None = None
+    sources: bytes = b""
 
     @property
     def rules(self) -> SearchRules:

@@ -17,9 +17,10 @@ from meshnode.core.logs import get_logger
 from meshnode.core.run_warnings import collect_warnings, listen_for_warnings
 from meshnode.core.serialization import unpack
 from meshnode.errors import BudgetUsedUp, InvalidInput, MeshError
-from meshnode.evaluation.dataset import Examples, read_all
+from meshnode.evaluation.dataset import Examples
 from meshnode.evaluation.run_writer import open_run
 from meshnode.mesh import Caller, Mesh, State
+from meshnode.optimization.demos.given_data import GivenData
 from meshnode.optimization.demos.journal import SignedMessageLog
 from meshnode.optimization.demos.messages import (
     CancelSelection,
@@ -35,6 +36,7 @@ from meshnode.optimization.demos.request import (
     RemoteSelectOptions,
     SelectOptions,
     describe_program,
+    inline_data,
     prepare,
     selection_request,
 )
@@ -127,7 +129,7 @@ class Demos:
         deadline_s: the time limit; None allows all runs, and waits out outages.
         threshold: the minimum score for a run to become a demo; by default one near the best, and with None any but 0.
         Only with a number can a partly right run replace an example's label.
-        state: the program's initial state, as for `evaluate`.
+        state: the program's initial state, as for `evaluate`. If it has demos, it counts as the option `base`.
         labelled: the number of labeled examples a DSPy program sees while bootstrapping.
         runs: the maximum number of scoring runs per node; the deadline may allow fewer.
         on_progress: called with each progress update.
@@ -149,23 +151,23 @@ class Demos:
     ) -> Selection:
         async with self._scope(program, options) as (mesh, completed):
             request = selection_request(program, {**given, **completed})
-            examples = await read_all(train)
+            data = await GivenData.read(train, request.val, request.test)
             described = await describe_program(mesh, program, request)
-            prepared = await prepare(mesh, program, examples, request, described)
+            prepared = await prepare(mesh, program, data, request, described)
             host = Host(mesh, self._mesh_id(), self._weights_in(), self._board, self._participation.memory_of)
             async with open_run(request, prepared) as run:
                 if run is not None and request.on_run is not None:
                     request.on_run(run.run_id)
                 settings = prepared.settings if run is None else run.run.settings
                 return await self._execute(
-                    SelectionRun(host, program, described, request, settings, run, started), examples
+                    SelectionRun(host, program, described, request, settings, run, started), data
                 )
 
-    async def _execute(self, selection: SelectionRun, examples: list[Mapping[str, Any]]) -> Selection:
+    async def _execute(self, selection: SelectionRun, data: GivenData) -> Selection:
         scope = self._attached[selection.id] = asyncio.timeout(None)
         try:
             async with scope:
-                return await selection.execute(examples)
+                return await selection.execute(data)
         except TimeoutError:
             if scope.expired():
                 raise MeshError(f"run {selection.id} was cancelled") from None
@@ -181,6 +183,7 @@ class Demos:
     async def _on_select(self, message: SelectDemos, _caller: Caller) -> AsyncGenerator[SelectionUpdate, None]:
         if unknown := message.options.keys() - RemoteSelectOptions.__annotations__.keys():
             raise InvalidInput(f"a selection on another node has no option {min(unknown)!r}; leave it out")
+        options: dict[str, Any] = {**message.options, **inline_data(unpack(message.data) if message.data else {})}
         run_ids: list[str | None] = [None]
         steps: asyncio.Queue[SelectionUpdate] = asyncio.Queue()
         loop = asyncio.get_running_loop()
@@ -204,7 +207,7 @@ class Demos:
                     runs=message.runs,
                     on_progress=lambda progress: steps.put_nowait(SelectionUpdate(progress, run=run_ids[-1])),
                     on_run=run_ids.append,
-                    **message.options,
+                    **options,
                 )
 
         choosing = loop.create_task(choose(), name="demos select")

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable
 from contextlib import suppress
-from typing import Any
+from functools import partial
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
@@ -17,7 +18,9 @@ from meshnode.core.text.counts import counted
 from meshnode.core.text.money import dollars
 from meshnode.errors import AppError, BudgetUsedUp
 from meshnode.evaluation.batched import BatchedEvaluation
+from meshnode.evaluation.options import NO_METRIC
 from meshnode.evaluation.racing import shuffled
+from meshnode.evaluation.results import Row
 from meshnode.evaluation.run_writer import OpenRun
 from meshnode.evaluation.scheduler.eligible_nodes import can_run
 from meshnode.mesh import Mesh
@@ -32,26 +35,52 @@ from meshnode.optimization.demos.estimate import (
     held_out_count,
     ladder_cost,
     liars_for,
+    most_sources,
     teacher_cost,
+    usual_demos,
 )
+from meshnode.optimization.demos.given_data import DividedData
 from meshnode.optimization.demos.program_runner import finishes
 from meshnode.optimization.demos.provenance import demo_json
 from meshnode.optimization.demos.request import SelectionRequest
-from meshnode.optimization.demos.round_data import needs_teacher
+from meshnode.optimization.demos.round_data import RoundData, needs_teacher
 from meshnode.optimization.demos.round_evaluations import RoundEvaluations
-from meshnode.optimization.demos.round_spec import DEFAULT_K, RoundSpec, Tolerance
+from meshnode.optimization.demos.round_spec import RoundSpec, Tolerance
+from meshnode.optimization.held_out import MIN_TEST
 from meshnode.optimization.sampling import (
+    AFFORDABLE,
     PRICED_EXAMPLES,
     JobBudget,
     bootstrap_factor,
     runs_within,
-    store_runs,
-    stored_runs,
+    store_figure,
+    stored_figure,
 )
 from meshnode.optimization.state_precheck import predictors_of, shows_demos
+from meshnode.optimization.teacher_check import check_teacher
+from meshnode.optimization.teaching import FEWER_RUNS
 from meshnode.programs.tasks.run_context import current_run
 
 ADVISED_MARGIN = 1.5  # the next pricing may differ, and requests in flight reserve more than they cost
+TEST_PART = 0.25  # of a budget, at most, for a test set that the user has given
+NEGLIGIBLE = 1e-6  # of a teacher's price
+RUN_USD = "run_usd"  # the stored metric
+
+
+class Sized(NamedTuple):
+    """A selection that fits its budget. tested: the most test examples. is_shortened: it scores less."""
+
+    spec: RoundSpec
+    tested: int
+    is_shortened: bool = False
+
+
+class _Extras(NamedTuple):
+    """The runs of the user's teacher, the examples of their test set, and the cost of both in runs of the program."""
+
+    taught: int
+    tested: int
+    cost: float
 
 
 def sampled_warning(used: int, examples: int) -> str:
@@ -66,24 +95,31 @@ async def fitted(
     spec: RoundSpec,
     request: SelectionRequest,
     tolerate: Tolerance,
-    train: Sequence[Mapping[str, Any]],
+    data: DividedData,
     run: OpenRun | None,
     until: float,
     on_waiting: Callable[[str], None],
-) -> RoundSpec:
+) -> Sized:
     """Return the specification with as many examples and runs as are affordable. until: ends the pricing.
 
     on_waiting: receives the reason why the pricing waits.
     Raises BudgetUsedUp if even the smallest selection is not. A job only warns, since its script could not pause.
     """
-    if spec.examples <= MIN_SAMPLE:
-        return spec
+    k = usual_demos(request.k)
+    teaching = spec.teaching
+    teacher_usd = 0.0
+    if teaching is not None and teaching.wanted(k):
+        teacher_usd = await check_teacher(teaching, run, partial(_try_teacher, mesh, spec, request.max_demos, until))
+    given_test = 0 if request.test is None else len(data.test)
+    share = 0.0 if given_test else request.test_share
+    if spec.examples + given_test <= MIN_SAMPLE and not teacher_usd:
+        return Sized(spec, len(data.test))
+    train = data.train or data.scored
     drawn = [train[index] for index in shuffled(len(train), spec.seed)]
     resumed = None if run is None else run.resumed_from
     job = JobBudget(spec.program, spec.examples, spec.seed, spec.runs, request.k, request.test_share)
     offering = sum(can_run(one, spec.program, spec.tags) for one in mesh.members())
 
-    k = request.k if isinstance(request.k, int) else DEFAULT_K  # the demos of the run that is priced
     has_teacher = needs_teacher(spec, train)
 
     async def price() -> float:
@@ -112,27 +148,39 @@ async def fitted(
         return None if (left_usd := await job.left_usd()) is None else min(left_usd, own_usd or left_usd)
 
     nodes = min(MAX_VALIDATORS, max(1, offering))
-    teacher = teacher_cost(k, request.labelled if spec.predictors else 0) if has_teacher else 0
+    teacher = teacher_cost(k, request.labelled if spec.predictors else 0) if has_teacher and teaching is None else 0
     tolerate = usable_tolerance(mesh.members(), tolerate)
     as_demo = (await asyncio.to_thread(spec.fields_of, train, spec.inputs)).as_demo
     max_demos = len(ladder.longest_list(drawn[: ladder.TOP], lambda one: len(demo_json(as_demo(one)))))
 
     def auto_cost(examples: int) -> float:
-        return ladder_cost(examples, nodes, liars_for(nodes, tolerate), request.test_share, teacher, max_demos)
+        return ladder_cost(examples, nodes, liars_for(nodes, tolerate), share, teacher, max_demos)
 
     def fit(affordable: float) -> tuple[int, int]:
         if not spec.is_auto:
-            return fit_to_budget(affordable, spec.examples, nodes, k, spec.runs, request.test_share, teacher, tolerate)
+            return fit_to_budget(affordable, spec.examples, nodes, k, spec.runs, share, teacher, tolerate)
         sizes = range(spec.examples, MIN_SAMPLE, -1)
         return next((one for one in sizes if auto_cost(one) <= BUDGET_SHARE * affordable), MIN_SAMPLE), spec.runs
 
-    if (affordable := await stored_runs(run)) is None:
+    def extras(affordable: float, price_usd: float) -> _Extras:
+        pair = 1 + (max(1, max_demos / k) if spec.is_auto else 1)  # a run of the base, and one of the result
+        tested = min(given_test, max(MIN_TEST, int(TEST_PART * affordable / pair)))
+        if teaching is None:
+            return _Extras(0, tested, tested * pair)
+        cost = teacher_usd / price_usd if price_usd else 0.0
+        taught = teaching.runs_within(k, sources, affordable, cost)
+        return _Extras(taught, tested, tested * pair + (1 + taught) * cost)
+
+    sources = most_sources(spec.examples, request.k, len(data.train))
+    price_usd = await stored_figure(run, RUN_USD) or 0.0
+    if (affordable := await stored_figure(run, AFFORDABLE)) is None:
         if await budget() is None:
-            return spec
-        price_usd = await price()
+            return Sized(spec, len(data.test))
+        # The program's own model may be free, and the teacher must then still keep to the budget.
+        price_usd = await price() or NEGLIGIBLE * teacher_usd
         affordable = runs_within(await budget(), price_usd)
-        fewest = auto_cost(MIN_SAMPLE) if spec.is_auto else fewest_runs(nodes, k, request.test_share, teacher)
-        if affordable < (needed := PRICED_EXAMPLES + fewest):
+        fewest = auto_cost(MIN_SAMPLE) if spec.is_auto else fewest_runs(nodes, k, share, teacher)
+        if affordable < (needed := PRICED_EXAMPLES + fewest + extras(0, price_usd).cost):
             wanted = "demos" if spec.is_auto else counted(k, "demo")
             enough_usd = ADVISED_MARGIN * needed * price_usd
             problem = (
@@ -142,14 +190,47 @@ async def fitted(
             if current_run().job is None:
                 raise BudgetUsedUp(problem, run_id=spec.account, advised_budget_usd=enough_usd)
             warn(f"{problem}; the job may pause before it has a result")
-        await store_runs(run, affordable)
-    used, runs = await job.size(fit(affordable))
-    if used < spec.examples:
-        searched = used - held_out_count(used, request.test_share)
-        # A list would take all of a small sample's rare labels, and leave none to show that it needs them.
-        spec = replace(spec, affordable=searched) if spec.is_auto else replace(spec, train=pack(drawn[:searched]))
-        spec = replace(spec, examples=used)
-    return replace(spec, runs=runs)
+        if teaching is not None:
+            await store_figure(run, RUN_USD, price_usd)
+        await store_figure(run, AFFORDABLE, affordable)
+    extra = extras(affordable, price_usd)
+    if teaching is not None or given_test:
+        job.add(teaching, given_test)
+        extra = _Extras(*await job.size(extra, "extras"))
+    if teaching is not None:
+        spec = replace(spec, teaching=replace(teaching, affordable=extra.taught))
+        if extra.taught < min(sources, teaching.wanted(k)):
+            warn(FEWER_RUNS.format(extra.taught))
+    if extra.tested < given_test:
+        warn(f"to fit the budget, the result is tested on {extra.tested} of {given_test} examples")
+    used, runs = await job.size(fit(affordable - extra.cost))
+    shortened = replace(_with_sample(spec, data, used, share), runs=runs)
+    return Sized(shortened, extra.tested or held_out_count(shortened.examples, share) or MIN_TEST, shortened != spec)
+
+
+def _with_sample(spec: RoundSpec, data: DividedData, used: int, test_share: float) -> RoundSpec:
+    """Return the specification of a search that uses so many examples, including those of its test."""
+    if used >= spec.examples:
+        return spec
+    searched = used - held_out_count(used, test_share)
+    if spec.is_auto:  # a list would take all of a small sample's rare labels, and leave none to show their worth
+        return replace(spec, examples=used, affordable=searched)
+    sample = [data.scored[index] for index in shuffled(len(data.scored), spec.seed)[:searched]]
+    return replace(spec, examples=used, train=pack(sample))
+
+
+async def _try_teacher(mesh: Mesh, spec: RoundSpec, k: int, until: float) -> tuple[Row | None, float]:
+    """Return the row and the dollars of the teacher's uncached run on its first example."""
+    data = await asyncio.to_thread(RoundData, spec, k)
+    evaluations = RoundEvaluations(mesh, spec, "auto")
+    settings = replace(evaluations.settings, model=evaluations.teacher_model, cache=False, wait_out_outages=False)
+    if spec.predictors:
+        settings = replace(settings, state=evaluations.teacher_state(data.sources), metric=NO_METRIC)
+    else:
+        settings = replace(settings, state=evaluations.state({}))
+    tried = BatchedEvaluation(mesh, spec.program, data.whole_sources[:1], settings)
+    await finishes(tried.run(range(len(tried.examples))), until)
+    return tried.rows.get(0), tried.costs.get(0, 0.0)
 
 
 def _enclosing_budget(mesh: Mesh, spec: RoundSpec) -> float | None:

@@ -1,15 +1,16 @@
 // A demo selection: its held-out scores, the sizes that it tried, and the chosen demos.
 "use strict";
 
-const WITH_DEMOS = 1; // the trial of the held-out rows with the demos; those without are trial 0
+const WITH_DEMOS = 1; // the trial of the held-out rows with the demos; those of the base are trial 0
 
 // Return a selection's figures for `drawStats`, the held-out score first. Earlier releases store no `demos` or `tolerated`.
 function selectionStatsOf(run) {
-  const { held_out: test, score, decided, demos, tolerated } = run.summary;
+  const { held_out: test, score, decided, demos, tolerated, has_base: hasBase } = run.summary;
+  const isCompared = test && (demos !== 0 || hasBase);
   return [
     test ? [`held-out score, on ${counted(test.examples, "example")}`, test.score.toFixed(2)] : ["held-out score", isInProgress(run) ? "not measured yet" : "not measured"],
-    test && demos !== 0 && differenceStatOf(test, "gain"),
-    test && demos !== 0 && ["without demos", test.base_score.toFixed(2)],
+    isCompared && differenceStatOf(test, "gain"),
+    isCompared && [hasBase ? "base" : "without demos", test.base_score.toFixed(2)],
     !test && score !== undefined && ["search score, which is optimistic", score.toFixed(2)],
     demos !== undefined && ["demos", demos ? formatNumber(demos) : "none did better"],
     decided && ["selected by", decided === "mesh" ? "the mesh" : "one node"],
@@ -37,9 +38,13 @@ function drawSizes(run) {
 
 function drawSelection(run) {
   const { held_out: test } = run.summary, demos = run.demos ?? [], list = $("demo-list");
-  $("about-verdict").hidden = !(test?.difference < 0);
-  if (test) setText($("about-verdict"), `The program scored better without demos: ${test.base_score.toFixed(2)} against ${test.score.toFixed(2)}.`);
-  $("with-demos").hidden = run.summary.demos === 0; // its only rows are then stored as those with demos
+  const { has_base: hasBase, kept_base: keptBase } = run.summary;
+  const before = hasBase ? "with its base" : "without demos";
+  $("about-verdict").hidden = !(keptBase || test?.difference < 0);
+  if (keptBase) setText($("about-verdict"), "The base is kept, because the selected demos scored clearly worse.");
+  else if (test) setText($("about-verdict"), `The program scored better ${before}: ${test.base_score.toFixed(2)} against ${test.score.toFixed(2)}.`);
+  setText($("with-demos").lastElementChild, before);
+  $("with-demos").hidden = run.summary.demos === 0 && !hasBase; // its only rows are then stored as those with demos
   drawSizes(run);
   $("demos").hidden = !demos.length;
   setText($("demos-count"), formatNumber(demos.length));

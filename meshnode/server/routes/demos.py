@@ -26,7 +26,7 @@ from meshnode.gateway.http.request_body import parse_body
 from meshnode.optimization.demos import SelectDemos, SelectionUpdate
 from meshnode.optimization.demos.messages import CancelSelection, GetRecentRounds
 from meshnode.optimization.demos.progress import plain
-from meshnode.optimization.demos.request import RemoteSelectOptions
+from meshnode.optimization.demos.request import InlineData, RemoteSelectOptions
 from meshnode.optimization.demos.round_spec import MAX_DEADLINE_S, DemoCount
 from meshnode.server.client_warnings import client_warnings
 from meshnode.server.node_protocol import ServedNode
@@ -39,7 +39,7 @@ REQUEST_TIMEOUT_S = 5.0
 LINES = "application/x-ndjson"
 
 
-class SelectDemosBody(RemoteSelectOptions, total=False):
+class SelectDemosBody(RemoteSelectOptions, InlineData, total=False):
     """Body of POST /demos."""
 
     program: Required[str]
@@ -99,6 +99,7 @@ async def cancel_selection(request: Request) -> Response:
 def _steps(node: ServedNode, body: msgspec.Struct, warnings: list[str] | None) -> AsyncIterator[SelectionUpdate]:
     mesh, given = node.mesh, {name: value for name, value in msgspec.structs.asdict(body).items() if value is not None}
     options = {name: given.pop(name) for name in RemoteSelectOptions.__annotations__ if name in given}
+    given["data"] = pack({name: given.pop(name) for name in InlineData.__annotations__ if name in given})
     derives_deadline, deadline_s = "deadline_s" not in given, given.setdefault("deadline_s", MAX_DEADLINE_S)
     choose = SelectDemos(
         train=pack(given.pop("train")), **given, derives_deadline=derives_deadline, options=options, warnings=warnings

@@ -29,6 +29,7 @@ from meshnode.evaluation.request import EvaluationRequest
 from meshnode.evaluation.results import EvaluationResult, plain, row_with_its_run
 from meshnode.evaluation.stored_row import to_row, to_stored_row
 from meshnode.gateway.http.request_body import decode_body, read_body
+from meshnode.optimization.demos.request import inline_data
 from meshnode.optimization.history import KIND as OPTIMIZATION
 from meshnode.optimization.results import OptimizationResult
 from meshnode.server.client_warnings import client_warnings
@@ -97,6 +98,7 @@ async def _upload(node: ServedNode, body: LineBody) -> RunHandle:
     if (selection := options.pop("select", None)) is not None:
         if search is not None or selection.keys() & {"program", "train", "state", "self"}:
             raise InvalidInput("select: give program and state beside it, and leave out optimize")
+        selection |= inline_data(selection)
         return await node.detached.select_demos(program, read_examples(body), **selection | options)
     if search is None:
         return await node.detached.evaluate(program, read_examples(body), **options)

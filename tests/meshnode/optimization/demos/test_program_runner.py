@@ -18,7 +18,7 @@ from meshnode.core.serialization import pack, unpack
 from meshnode.errors import Overloaded
 from meshnode.evaluation.scheduler.messages import RunTask, TaskError, TaskReply
 from meshnode.mesh import Member
-from meshnode.optimization.demos import request
+from meshnode.optimization.demos import given_data
 from meshnode.optimization.demos.journal import SignedMessageLog
 from meshnode.optimization.demos.program_runner import CandidateRunner
 from meshnode.optimization.demos.provenance import encode_demo
@@ -159,10 +159,14 @@ def test_an_example_that_no_predictor_would_show_gives_way_to_a_run() -> None:
 
 
 def test_a_sample_of_large_data_fits_in_a_message_and_is_repeatable(monkeypatch) -> None:
-    assert request.sampled(EXAMPLES, 0) == EXAMPLES
-    monkeypatch.setattr(request, "MAX_DATA_BYTES", 200)
-    assert 100 < len(json.dumps(request.sampled(EXAMPLES, 0))) <= 200
-    assert request.sampled(EXAMPLES, 0) == request.sampled(EXAMPLES, 0) != request.sampled(EXAMPLES, 1)
+    data = given_data.GivenData(EXAMPLES)
+    assert data.sampled(0).train == EXAMPLES
+    monkeypatch.setattr(given_data, "MAX_DATA_BYTES", 200)
+    assert 100 < len(json.dumps(data.sampled(0).train)) <= 200
+    assert data.sampled(0) == data.sampled(0) != data.sampled(1)
+    with_test = data._replace(test=EXAMPLES[:1]).sampled(0)
+    assert with_test.test == EXAMPLES[:1]
+    assert 100 < len(json.dumps(with_test.joined())) <= 200
 
 
 class Deaf:

@@ -1,0 +1,93 @@
+"""The estimate of `demos select`, and the warnings of its dry run."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+from meshnode.cli.common.output import print_status
+from meshnode.cli.common.warning_output import print_warning
+from meshnode.cli.connection.http_client import get
+from meshnode.cli.connection.mesh_connection import MeshConnection
+from meshnode.core.text.counts import counted
+
+if TYPE_CHECKING:
+    from meshnode.optimization.demos.given_data import GivenData
+
+
+def warn_of_labels(examples: Sequence[Any], metric: str, k: Any) -> None:
+    """Give a dry run the warnings of a real one, as far as the metric or a column's name shows the labels."""
+    from meshnode.optimization.demo_fields import DemoFields, named_labels
+    from meshnode.optimization.demo_labels import DemoLabels
+    from meshnode.optimization.demos.label_coverage import uncovered_labels
+
+    fields = DemoFields(outputs=sorted(named_labels({name for one in examples for name in one}, metric)))
+    labels = DemoLabels(examples, fields)
+    for warning in (uncovered_labels(labels, k), *labels.warnings()):
+        print_warning(warning)
+
+
+def estimate_selection(program: str, data: GivenData, options: dict[str, Any], node: MeshConnection) -> dict[str, int]:
+    """Return the runs, nodes and tolerated liars of a selection; empty if no node has the program."""
+    from meshnode.optimization.demos.coordinator import BOUNDED_FORMAT
+    from meshnode.optimization.demos.estimate import (
+        MAX_COMPARED,
+        TEST_SHARE,
+        estimated_runs,
+        liars_for,
+        most_sources,
+        teacher_runs,
+    )
+
+    members = [one for one in get(node, "/members?releases") if one["role"] == "node" and one["state"] != "left"]
+    hosts = members if node.app is not None else ()
+    nodes = sum(bool(one.get("accepts_apps")) and one["state"] == "alive" for one in hosts)
+    nodes = nodes or sum(len(one["nodes"]) for one in get(node, "/programs") if one["name"] == program)
+    if not nodes:
+        return {}
+    is_upgraded = all(one.get("format", 0) >= BOUNDED_FORMAT for one in members)
+    tolerate: Any = options.get("tolerate") if is_upgraded else "max"
+    k = options["k"]
+    share = options.get("test_share", TEST_SHARE)
+    runs = partial(estimated_runs, len(data.pool), nodes, k, test_share=share, splits=data.splits)
+    further: dict[str, int] = {}
+    if "teacher" in options:
+        fewest, most = teacher_runs(most_sources(data.size(k), k, data.splits.train), k)
+        further |= {"teacher_runs": most, "teacher_runs_if_all_succeed": fewest}
+    if "base" in options:
+        further["runs_to_check_base"] = 2 * min(MAX_COMPARED, len(data.pool))
+    return {
+        "runs": runs(tolerate=tolerate),
+        "runs_if_scores_vary": runs(tolerate=tolerate, scores_vary=True),
+        "runs_without_checks": runs(tolerate=0 if is_upgraded else "max"),
+        "nodes": nodes,
+        "tolerated": liars_for(nodes, tolerate),
+        **further,
+    }
+
+
+def print_estimate(estimate: dict[str, int], options: dict[str, Any]) -> None:
+    """Print the result of `estimate_selection`."""
+    asked = options.get("tolerate")
+    runs = estimate["runs"]
+    most = estimate["runs_if_scores_vary"]
+    liars = estimate["tolerated"]
+    print_status(
+        f"estimate: up to {runs:,} program runs on {estimate['nodes']} of the mesh's nodes"
+        + (f", or {most:,} if repeating a run can change its score" if most > runs else "")
+        + "; more if runs fail"
+    )
+    if "teacher_runs" in estimate:
+        fewest = estimate["teacher_runs_if_all_succeed"]
+        print_status(f"up to {estimate['teacher_runs']} of them use {options['teacher']}; {fewest} if all succeed")
+    if "runs_to_check_base" in estimate:
+        print_status(
+            f"if the result may be worse than the base, up to {estimate['runs_to_check_base']} more check that"
+        )
+    if liars:
+        least = estimate["runs_without_checks"]
+        remedy = f"with --tolerate 0, up to {least:,} runs" if least < runs else "upgrade all nodes for --tolerate"
+        print_status(f"to tolerate {counted(liars, 'lying node')}, {liars + 1} nodes make each scoring run; {remedy}")
+    if isinstance(asked, int) and liars < asked:
+        print_status(f"warning: --tolerate {asked} needs {3 * asked + 1} nodes, so the selection tolerates {liars}")

@@ -1,0 +1,129 @@
+"""Compares a selection's demos with its base, and keeps the base if that is clearly better.
+
+A round never scores the base, and a small test cannot show that even 25 points less are beyond chance. So if the test
+leaves a doubt, both also run on examples of the scoring set. Those favor the demos, which were chosen on them, so they
+can only count against the demos, and stay out of the held-out score.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+
+from msgspec.structs import replace
+
+from meshnode.core.run_warnings import warn_of_outcome
+from meshnode.core.text.counts import counted
+from meshnode.evaluation.batched import BatchedEvaluation
+from meshnode.evaluation.run_writer import OpenRun
+from meshnode.evaluation.scheduler.node_tracker import Distributed
+from meshnode.mesh import Mesh
+from meshnode.optimization import held_out
+from meshnode.optimization.concurrency import run_all
+from meshnode.optimization.data_split import Inputs
+from meshnode.optimization.demos.estimate import MAX_COMPARED
+from meshnode.optimization.demos.result import Selection
+from meshnode.optimization.demos.round_data import RoundData
+from meshnode.optimization.demos.round_evaluations import RoundEvaluations
+from meshnode.optimization.demos.round_spec import RoundSpec
+from meshnode.optimization.held_out import Example
+from meshnode.optimization.results import HeldOut
+from meshnode.optimization.verdict import is_in_doubt
+
+
+class BaseComparison:
+    """Single-use. chosen: the selection with the findings so far. on_waiting: receives the reason why runs wait."""
+
+    def __init__(
+        self,
+        mesh: Mesh,
+        spec: RoundSpec,
+        chosen: Selection,
+        inputs: Inputs,
+        distributed: Distributed,
+        on_waiting: Callable[[str], None],
+    ) -> None:
+        self.chosen = chosen
+        self._mesh = mesh
+        self._spec = spec
+        self._inputs = inputs
+        self._evaluations = RoundEvaluations(mesh, spec, distributed)
+        self._evaluations.on_waiting = on_waiting
+        if not chosen.has_base:  # a run of an earlier release compares with no demos
+            self._evaluations.base.pop("demos", None)
+
+    async def run(self, test: Sequence[Example], tested: Sequence[int], run: OpenRun | None, k: int) -> None:
+        """Test on these indices of `test`, and store their rows. k: that of the round. Raises as `evaluate` does."""
+        base, best = self._open(test, run)
+        found = await self._compare(base, best, tested)
+        self.chosen = replace(self.chosen, held_out=found)
+        if not self.chosen.has_base:
+            if why := held_out.why_worse({"held_out": found}):
+                warn_of_outcome(f"the program is worse with these demos: {why}")
+            return
+        kind = "held-out example"
+        if is_in_doubt(found):
+            kind = "held-out and scoring example" if tested else "scoring example"
+            examples = [*test, *await asyncio.to_thread(self._scoring_examples, k)]
+            all_base, all_best = self._open(examples, None)
+            all_base.rows |= base.rows
+            all_best.rows |= best.rows
+            found = await self._compare(all_base, all_best, range(len(test), len(examples)))
+        self._judge(found, kind)
+
+    def _judge(self, found: HeldOut | None, kind: str) -> None:
+        if found is None:
+            warn_of_outcome("no example was left to compare these demos with the base; give further examples")
+            return
+        scores = (
+            f"on {counted(found.examples, kind)} they scored {found.score:.2f}, and the base {found.base_score:.2f}"
+        )
+        if held_out.is_worse(found):
+            self.chosen = replace(self.chosen, kept_base=True)
+            warn_of_outcome(f"the base is kept, because the selected demos are worse: {scores}")
+        elif found.difference < 0:
+            warn_of_outcome(f"the selected demos did not beat the base: {scores}; that may be chance, so they are used")
+
+    def _scoring_examples(self, k: int) -> list[Example]:
+        seen = self._inputs.seen_groups
+        return [one for one in RoundData(self._spec, k).scored if self._inputs.group(one) not in seen][:MAX_COMPARED]
+
+    def _open(self, examples: Sequence[Example], run: OpenRun | None) -> tuple[BatchedEvaluation, BatchedEvaluation]:
+        """Return the evaluations of the base and of the demos. They are one if neither has demos."""
+        evaluations = self._evaluations
+        states = map(evaluations.state, ({}, {"demos": self.chosen.demos}))
+        base, best = (
+            BatchedEvaluation(
+                self._mesh, self._spec.program, examples, replace(evaluations.settings, state=state), run, trial
+            )
+            for trial, state in enumerate(states)
+        )
+        evaluations.watch(best, base)
+        if self.chosen.demos or self.chosen.has_base:
+            return base, best
+        return best, best
+
+    async def _compare(
+        self, base: BatchedEvaluation, best: BatchedEvaluation, indexes: Sequence[int]
+    ) -> HeldOut | None:
+        """Run both. The base starts after a success of `best`, which shows that its own failures are no outage."""
+        good = self._evaluations.settings.good_examples
+        may_start = asyncio.Event()
+        best.on_change.append(lambda: may_start.set() if good else None)
+
+        async def run_best() -> None:
+            try:
+                await best.load()
+                await best.run(indexes)
+            finally:
+                may_start.set()
+
+        async def run_base() -> None:
+            await may_start.wait()
+            if good or best.rows.keys() >= set(indexes):
+                await base.load()
+                await base.run(indexes)
+
+        if indexes:
+            await run_all([run_best] if base is best else [run_best, run_base])
+        return held_out.measure(best.examples, base.rows, best.rows, self._inputs.group)
