@@ -21,7 +21,7 @@ from tests.support.ports import free_base
 from tests.support.waiting import wait_until
 
 GUIDES = (
-    "one-machine core first-job paused-job three-hosts sweep select-demos share-a-gpu deploy team-budget "
+    "one-machine core first-job from-dspy paused-job three-hosts sweep select-demos share-a-gpu deploy team-budget "
     "upgrade-and-restore"
 )
 TESTED_ELSEWHERE = "optimize testing kubernetes slurm"  # test_tutorial.py, e2e/test_testing_cluster.py, tests/deploy
