@@ -23,6 +23,7 @@ Two or three nodes hold the same round with f = 0, which tolerates crashes only.
     label_coverage    warns of labels that get no demo
     estimate          the number of runs
     sizing            fits a selection to its budget
+    side_costs        the part of that budget for the user's teacher and test set
     provenance        checks candidates against the training set
     trace             serializes the run that produced a candidate
     journal           write-ahead log of signed messages, for resuming after a restart

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress
-from functools import partial
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -18,9 +17,7 @@ from meshnode.core.text.counts import counted
 from meshnode.core.text.money import dollars
 from meshnode.errors import AppError, BudgetUsedUp
 from meshnode.evaluation.batched import BatchedEvaluation
-from meshnode.evaluation.options import NO_METRIC
 from meshnode.evaluation.racing import shuffled
-from meshnode.evaluation.results import Row
 from meshnode.evaluation.run_writer import OpenRun
 from meshnode.evaluation.scheduler.eligible_nodes import can_run
 from meshnode.mesh import Mesh
@@ -43,9 +40,10 @@ from meshnode.optimization.demos.given_data import DividedData
 from meshnode.optimization.demos.program_runner import finishes
 from meshnode.optimization.demos.provenance import demo_json
 from meshnode.optimization.demos.request import SelectionRequest
-from meshnode.optimization.demos.round_data import RoundData, needs_teacher
+from meshnode.optimization.demos.round_data import needs_teacher
 from meshnode.optimization.demos.round_evaluations import RoundEvaluations
 from meshnode.optimization.demos.round_spec import RoundSpec, Tolerance
+from meshnode.optimization.demos.side_costs import SideCosts, teacher_price
 from meshnode.optimization.held_out import MIN_TEST
 from meshnode.optimization.sampling import (
     AFFORDABLE,
@@ -57,12 +55,9 @@ from meshnode.optimization.sampling import (
     stored_figure,
 )
 from meshnode.optimization.state_precheck import predictors_of, shows_demos
-from meshnode.optimization.teacher_check import check_teacher
-from meshnode.optimization.teaching import FEWER_RUNS
 from meshnode.programs.tasks.run_context import current_run
 
 ADVISED_MARGIN = 1.5  # the next pricing may differ, and requests in flight reserve more than they cost
-TEST_PART = 0.25  # of a budget, at most, for a test set that the user has given
 NEGLIGIBLE = 1e-6  # of a teacher's price
 RUN_USD = "run_usd"  # the stored metric
 
@@ -73,14 +68,6 @@ class Sized(NamedTuple):
     spec: RoundSpec
     tested: int
     is_shortened: bool = False
-
-
-class _Extras(NamedTuple):
-    """The runs of the user's teacher, the examples of their test set, and the cost of both in runs of the program."""
-
-    taught: int
-    tested: int
-    cost: float
 
 
 def sampled_warning(used: int, examples: int) -> str:
@@ -107,9 +94,7 @@ async def fitted(
     """
     k = usual_demos(request.k)
     teaching = spec.teaching
-    teacher_usd = 0.0
-    if teaching is not None and teaching.wanted(k):
-        teacher_usd = await check_teacher(teaching, run, partial(_try_teacher, mesh, spec, request.max_demos, until))
+    teacher_usd = await teacher_price(mesh, spec, request.max_demos, run, until)
     given_test = 0 if request.test is None else len(data.test)
     share = 0.0 if given_test else request.test_share
     if spec.examples + given_test <= MIN_SAMPLE and not teacher_usd:
@@ -162,16 +147,14 @@ async def fitted(
         sizes = range(spec.examples, MIN_SAMPLE, -1)
         return next((one for one in sizes if auto_cost(one) <= BUDGET_SHARE * affordable), MIN_SAMPLE), spec.runs
 
-    def extras(affordable: float, price_usd: float) -> _Extras:
-        pair = 1 + (max(1, max_demos / k) if spec.is_auto else 1)  # a run of the base, and one of the result
-        tested = min(given_test, max(MIN_TEST, int(TEST_PART * affordable / pair)))
-        if teaching is None:
-            return _Extras(0, tested, tested * pair)
-        cost = teacher_usd / price_usd if price_usd else 0.0
-        taught = teaching.runs_within(k, sources, affordable, cost)
-        return _Extras(taught, tested, tested * pair + (1 + taught) * cost)
-
-    sources = most_sources(spec.examples, request.k, len(data.train))
+    side = SideCosts(
+        teaching=teaching,
+        teacher_usd=teacher_usd,
+        sources=most_sources(spec.examples, request.k, len(data.train)),
+        k=k,
+        test=given_test,
+        pair_cost=1 + (max(1, max_demos / k) if spec.is_auto else 1),
+    )
     price_usd = await stored_figure(run, RUN_USD) or 0.0
     if (affordable := await stored_figure(run, AFFORDABLE)) is None:
         if await budget() is None:
@@ -180,7 +163,7 @@ async def fitted(
         price_usd = await price() or NEGLIGIBLE * teacher_usd
         affordable = runs_within(await budget(), price_usd)
         fewest = auto_cost(MIN_SAMPLE) if spec.is_auto else fewest_runs(nodes, k, share, teacher)
-        if affordable < (needed := PRICED_EXAMPLES + fewest + extras(0, price_usd).cost):
+        if affordable < (needed := PRICED_EXAMPLES + fewest + side.within(0, price_usd).cost):
             wanted = "demos" if spec.is_auto else counted(k, "demo")
             enough_usd = ADVISED_MARGIN * needed * price_usd
             problem = (
@@ -193,19 +176,13 @@ async def fitted(
         if teaching is not None:
             await store_figure(run, RUN_USD, price_usd)
         await store_figure(run, AFFORDABLE, affordable)
-    extra = extras(affordable, price_usd)
-    if teaching is not None or given_test:
-        job.add(teaching, given_test)
-        extra = _Extras(*await job.size(extra, "extras"))
+    allowed = await side.allot(affordable, price_usd, job)
     if teaching is not None:
-        spec = replace(spec, teaching=replace(teaching, affordable=extra.taught))
-        if extra.taught < min(sources, teaching.wanted(k)):
-            warn(FEWER_RUNS.format(extra.taught))
-    if extra.tested < given_test:
-        warn(f"to fit the budget, the result is tested on {extra.tested} of {given_test} examples")
-    used, runs = await job.size(fit(affordable - extra.cost))
+        spec = replace(spec, teaching=replace(teaching, affordable=allowed.taught))
+    used, runs = await job.size(fit(affordable - allowed.cost))
     shortened = replace(_with_sample(spec, data, used, share), runs=runs)
-    return Sized(shortened, extra.tested or held_out_count(shortened.examples, share) or MIN_TEST, shortened != spec)
+    tested = allowed.tested or held_out_count(shortened.examples, share) or MIN_TEST
+    return Sized(shortened, tested, is_shortened=shortened != spec)
 
 
 def _with_sample(spec: RoundSpec, data: DividedData, used: int, test_share: float) -> RoundSpec:
@@ -217,20 +194,6 @@ def _with_sample(spec: RoundSpec, data: DividedData, used: int, test_share: floa
         return replace(spec, examples=used, affordable=searched)
     sample = [data.scored[index] for index in shuffled(len(data.scored), spec.seed)[:searched]]
     return replace(spec, examples=used, train=pack(sample))
-
-
-async def _try_teacher(mesh: Mesh, spec: RoundSpec, k: int, until: float) -> tuple[Row | None, float]:
-    """Return the row and the dollars of the teacher's uncached run on its first example."""
-    data = await asyncio.to_thread(RoundData, spec, k)
-    evaluations = RoundEvaluations(mesh, spec, "auto")
-    settings = replace(evaluations.settings, model=evaluations.teacher_model, cache=False, wait_out_outages=False)
-    if spec.predictors:
-        settings = replace(settings, state=evaluations.teacher_state(data.sources), metric=NO_METRIC)
-    else:
-        settings = replace(settings, state=evaluations.state({}))
-    tried = BatchedEvaluation(mesh, spec.program, data.whole_sources[:1], settings)
-    await finishes(tried.run(range(len(tried.examples))), until)
-    return tried.rows.get(0), tried.costs.get(0, 0.0)
 
 
 def _enclosing_budget(mesh: Mesh, spec: RoundSpec) -> float | None:
