@@ -16,24 +16,35 @@ from meshnode.evaluation.results import Row
 from meshnode.evaluation.run_writer import OpenRun
 from meshnode.optimization.sampling import store_figure, stored_figure
 from meshnode.optimization.teaching import Teaching
-from meshnode.recovery import Severity, category_of_name
+from meshnode.programs.tasks.result import TaskError
+from meshnode.recovery import Category, Reason, Severity, category_of_name
 
 TEACHER_USD = "teacher_run_usd"  # the stored metric
+MAX_CHECKED = 3  # examples; a vendor may reject a request for its model, or only for its content
 
 
 async def check_teacher(
-    teaching: Teaching, run: OpenRun | None, run_once: Callable[[], Awaitable[tuple[Row | None, float]]]
+    teaching: Teaching, run: OpenRun | None, run_once: Callable[[int], Awaitable[tuple[Row | None, float]]]
 ) -> float:
     """Return the dollars of one of the teacher's runs, or 0 if unknown. Raises InvalidInput if it cannot work.
 
-    run_once: returns the row and the cost of an uncached run. A resumed search does not repeat it.
+    run_once: returns the row and the cost of an uncached run on the nth example. A resumed search makes none.
     """
     stored = await stored_figure(run, TEACHER_USD)
     if stored is not None:
         return stored
-    row, usd = await run_once()
-    if row is not None:
-        _check_row(row, teaching.model)
+    for number in range(MAX_CHECKED):
+        row, usd = await run_once(number)
+        if row is None or row.error is None or not _is_rejection(row.error):
+            break
+        cause = hide_in_text(summarize(row.error))
+    else:
+        remedy = "check its model's name, key and settings"
+        if "/" in teaching.model:
+            remedy += ", and leave out a prefix that only DSPy needs, such as openai/"
+        raise InvalidInput(f"the teacher cannot run: {cause}; {remedy}")
+    if teaching.model and row is not None and row.error is None:
+        _warn_if_unused(teaching.model, row)
     await store_figure(run, TEACHER_USD, usd)
     return usd
 
@@ -45,12 +56,16 @@ def warn_of_failures(rows: Iterable[Row]) -> None:
         warn(f"runs of the teacher failed, and made no demo: {hide_in_text(summarize(error))}")
 
 
-def _check_row(row: Row, model: str) -> None:
-    if row.error is not None:
-        if category_of_name(row.error.code or row.error.type).severity is Severity.ERROR:
-            cause = hide_in_text(summarize(row.error))
-            raise InvalidInput(f"the teacher cannot run: {cause}; check its model's name and key, and start again")
-    elif model and row.facts is not None and not any(one[:2] == ("models", model) for one in row.facts):
+def _is_rejection(error: TaskError) -> bool:
+    """Return whether a request was refused for a reason that waiting does not change."""
+    if error.code == Reason.NO_SUCH_MODEL:  # elsewhere that is an outage, since the model's host may return
+        return True
+    category = category_of_name(error.code or error.type)
+    return category is Category.REQUEST or category.severity is Severity.ERROR
+
+
+def _warn_if_unused(model: str, row: Row) -> None:
+    if row.facts is not None and not any(one[:2] == ("models", model) for one in row.facts):
         warn(
             f"the teacher's first run sent no request to {model}; a teacher replaces only the models that the program "
             "calls through DSPy or session.models"

@@ -203,10 +203,10 @@ class TrialRunner:
         job.add_priced(priced)
         return usd / len(examples) * bootstrap_factor(priced, demos, shows_labeled=shows_labeled)
 
-    async def try_teacher(self, teacher: Candidate) -> tuple[Row | None, float]:
-        """Return the row and the dollars of a teacher's uncached run on its first example. Stores nothing."""
-        first = msgspec.structs.replace(teacher, collect=teacher.collect[:1])
-        evaluation = await self.open_trial(None, first, cache=False, wait_out_outages=False)
+    async def try_teacher(self, teacher: Candidate, number: int) -> tuple[Row | None, float]:
+        """Return the row and the dollars of a teacher's uncached run on one of its examples. Stores nothing."""
+        single = msgspec.structs.replace(teacher, collect=(teacher.collect[number % len(teacher.collect)],))
+        evaluation = await self.open_trial(None, single, cache=False, wait_out_outages=False)
         try:
             usd = await self._cost_of(evaluation)
         finally:
@@ -316,6 +316,8 @@ class TrialRunner:
             threshold = self._threshold(rows, earlier)
             lacking = ", and steps without labels get none" if self._space.teaches_first else ""
             how = "was fully right" if _successes(rows, threshold) else f"scored {threshold:g}"
+            if not any(row.score for row in rows):
+                how = "succeeded"
             warn(f"none of the teacher's predictions {how}, so all demos are labeled examples{lacking}")
         if self._space.traced and (stored := fitting(list(demos.values()), MAX_COLLECTED_BYTES)):
             return {index: demo for index, demo in demos.items() if demo in stored}

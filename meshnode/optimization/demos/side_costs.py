@@ -74,7 +74,7 @@ async def teacher_price(mesh: Mesh, spec: RoundSpec, k: int, run: OpenRun | None
     if spec.teaching is None or not spec.teaching.wanted(k):
         return 0.0
 
-    async def run_once() -> tuple[Row | None, float]:
+    async def run_once(number: int) -> tuple[Row | None, float]:
         data = await asyncio.to_thread(RoundData, spec, k)
         evaluations = RoundEvaluations(mesh, spec, "auto")
         settings = replace(evaluations.settings, model=evaluations.teacher_model, cache=False, wait_out_outages=False)
@@ -82,7 +82,7 @@ async def teacher_price(mesh: Mesh, spec: RoundSpec, k: int, run: OpenRun | None
             settings = replace(settings, state=evaluations.teacher_state(data.sources), metric=NO_METRIC)
         else:
             settings = replace(settings, state=evaluations.state({}))
-        tried = BatchedEvaluation(mesh, spec.program, data.whole_sources[:1], settings)
+        tried = BatchedEvaluation(mesh, spec.program, data.whole_sources[: number + 1][-1:], settings)
         await finishes(tried.run(range(len(tried.examples))), until)
         return tried.rows.get(0), tried.costs.get(0, 0.0)
 

@@ -11,7 +11,10 @@ PRICES = {"small": 1, "big": 20}  # USD per million tokens
 
 
 class Vendor(Model):
-    """The small model knows the odd numbers, and all of them once it has seen a wise hint. bill: (model, USD)."""
+    """The small model knows the odd numbers, and all of them once it has seen a wise hint. bill: (model, USD).
+
+    A model such as status-404 responds with that status.
+    """
 
     def __init__(self):
         super().__init__()
@@ -25,6 +28,10 @@ class Vendor(Model):
         return sum(name == model for name, _ in self.bill)
 
     def answer(self, body):
+        self.status = int(body["model"].removeprefix("status-")) if body["model"].startswith("status-") else 200
+        if self.status != 200:
+            code = "model_not_found" if self.status == 404 else None
+            return {"error": {"message": "No such model", "type": "invalid_request_error", "code": code}}
         texts = [_text(one["content"]) for one in body["messages"]]
         number = int(re.findall(r"no(\d+)", texts[-1])[-1])
         is_wise = body["model"] == "big" or "Be wise." in texts[0]
