@@ -137,7 +137,7 @@ def warn_of_overlap(scored: Sequence[Example], train: Sequence[Example], inputs:
     shared = len(scored) - len(unseen(scored, train, inputs.group))
     if shared:
         warn(
-            f"{shared} of {len(scored)} scoring examples overlap with the train set, as copies or near-copies, so the "
+            f"the train set overlaps with {shared} of {len(scored)} scoring examples, counting near-copies, so the "
             "search may favor demos that give their answers away; give separate examples"
         )
 

@@ -16,7 +16,13 @@ from meshnode.cli.connection.flags import APP_HELP, app_options, check_app_flags
 from meshnode.cli.connection.mesh_connection import MeshConnection
 from meshnode.cli.optimize.costs import estimate
 from meshnode.cli.optimize.report import report
-from meshnode.cli.optimize.search_options import teacher_option, test_option, test_share_option, train_option
+from meshnode.cli.optimize.search_options import (
+    require_known,
+    teacher_option,
+    test_option,
+    test_share_option,
+    train_option,
+)
 from meshnode.cli.optimize.view import live_view
 from meshnode.cli.runs.detached import check_detach, detach_options, submit_detached
 from meshnode.core.text.parse_values import json_or_text
@@ -181,6 +187,7 @@ def optimize(
             estimate(program, found.examples, settings, config, as_json=as_json)
         return
     if detach:
+        require_known(node, {"--teacher": settings.get("teacher")})
         client = program_client(node, detach=True)
         settings["train"] = list(training.examples) if training else None
         given = {"metric": metric, "name": name, "optimize": settings}

@@ -16,7 +16,13 @@ from meshnode.cli.common.warning_output import print_warning, warn_of_input
 from meshnode.cli.connection.flags import app_option, check_app_flags, mesh_options
 from meshnode.cli.connection.http_client import get, post, post_for_lines
 from meshnode.cli.connection.mesh_connection import MeshConnection
-from meshnode.cli.optimize.search_options import teacher_option, test_option, test_share_option, train_option
+from meshnode.cli.optimize.search_options import (
+    require_known,
+    teacher_option,
+    test_option,
+    test_share_option,
+    train_option,
+)
 from meshnode.cli.optimize.selection_estimate import estimate_selection, print_estimate, warn_of_labels
 from meshnode.cli.optimize.selection_file import read_selection
 from meshnode.cli.optimize.selection_report import describe_tolerance, print_selection, report_selection, round_view
@@ -121,6 +127,7 @@ def select(
         warn_of_input(warning)
     if base is not None:
         options["base"] = read_state(base, "--base", ConfigError)
+    require_known(node, {"--teacher": options.get("teacher"), "--train": train, "--test": test, "--base": base})
     if "teacher" in options:
         check_offered(node, [options["teacher"]])
     given = _sampled(sets, options.get("seed", 0))

@@ -41,8 +41,9 @@ def promote(
 ) -> None:
     """Make a state a program's default on every node.
 
-    RUN is the id or name of an optimization or evaluation, or last. FILE is the output of `optimize`, `demos select` or
-    DSPy's `save`. A state that the program cannot load is rejected, and so is one that tested worse than its base.
+    RUN is the id or name of an optimization, selection or evaluation, or last. FILE is the output of `optimize`,
+    `demos select` or DSPy's `save`. A state that the program cannot load is rejected, and so is one that tested worse
+    than its base.
     """
     if (source is not None) + rollback + history != 1:
         raise click.UsageError("give one of: a run or file to promote, --rollback, --history")

@@ -106,12 +106,11 @@ def print_selection(found: dict[str, Any], *, as_json: bool, is_brief: bool = Fa
 
     print_verdict = print_status if as_json else print_line
     tested = found.get("held_out")
-    has_base = bool(found.get("has_base"))
     if found.get("kept_base"):
         print_verdict("The base is kept: the program scores clearly better as it was than with the selected demos.")
     elif _chose_no_demos(found):
         print_verdict("No demos were selected: in the search, the program did at least as well without them.")
-    elif tested and tested["difference"] < 0 and not has_base:
+    elif tested and tested["difference"] < 0 and not found.get("has_base"):
         doubt = " That may be chance." if tested["difference_interval"][1] >= 0 else ""
         print_verdict(
             f"The program scores better without demos: {tested['base_score']:.2f}, against {tested['score']:.2f} with "
@@ -121,12 +120,14 @@ def print_selection(found: dict[str, Any], *, as_json: bool, is_brief: bool = Fa
         print_json(found)
         return
     search_score = 100 * found["scores"][0] if found["scores"] and not found.get("sizes") else None
-    scores = selection_score_pairs(tested, len(found["demos"]), search_score, has_base=has_base)
+    scores = selection_score_pairs(found, len(found["demos"]), search_score)
     if not (tested or found.get("run")):  # a bare proof does not say whether it was measured
         del scores["improvement"]
     print_pairs(scores)
-    print_sizes(found.get("sizes", ()), len(found["demos"]))
-    if not found.get("kept_base"):
+    if found.get("kept_base"):
+        print_sizes(found["sizes"], None)
+    else:
+        print_sizes(found.get("sizes", ()), len(found["demos"]))
         _print_demos(found, FIRST_DEMOS if is_brief else len(found["demos"]), file)
     pairs = {
         "decided": found["decided"],
@@ -140,13 +141,20 @@ def print_selection(found: dict[str, Any], *, as_json: bool, is_brief: bool = Fa
     print_pairs({name: value for name, value in pairs.items() if value})
 
 
-def selection_score_pairs(
-    tested: dict[str, Any] | None, demos: int | None, search: float | None, *, has_base: bool
-) -> dict[str, object]:
-    """Return the held-out score, the gain and, if it is given, the score of the search, for `print_pairs`."""
+def selection_score_pairs(found: Mapping[str, Any], demos: int | None, search: float | None) -> dict[str, object]:
+    """Return the held-out score, the gain and, if it is given, the score of the search, for `print_pairs`.
+
+    found: the JSON of a `Selection`, or the summary of its run.
+    """
+    tested = found.get("held_out")
+    has_base = found.get("has_base")
     pairs = held_out_pairs(tested, 1) if has_base else held_out_pairs(tested, 1, "{:.2f} without demos")
     if not tested:
         pairs["improvement"] = "not measured; a held-out score needs 40 examples, and a --test-share above 0, or --test"
+    elif found.get("kept_base"):
+        pairs["held-out score"] = (
+            f"{tested['base_score']:.2f} for the base; the rejected demos: {pairs['held-out score']}"
+        )
     elif demos == 0 and not has_base:
         pairs["improvement"] = "none; this is the program without demos"
     return pairs | ({} if search is None else {"search score": f"{search:.2f}, which is optimistic"})

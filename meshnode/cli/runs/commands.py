@@ -310,7 +310,7 @@ def _print(
         }
     )
     if run.kind == "selection":
-        print_sizes(summary.get("sizes", ()), summary.get("demos"))
+        print_sizes(summary.get("sizes", ()), None if summary.get("kept_base") else summary.get("demos"))
     if models:
         rows = (
             (

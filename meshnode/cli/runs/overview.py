@@ -27,6 +27,7 @@ _SETTINGS = {
     "metric": "metric",
     "model": "model",
     "models": "models",
+    "teacher": "teacher",
     "state": "state given",  # a digest; the label "state" shows the run's status
     "strategy": "strategy",
     "options": "strategy options",
@@ -40,6 +41,7 @@ _SETTINGS = {
     "tolerate": "liars to tolerate",
     "seed": "random seed",
     "examples": "scored on",
+    "val": "scoring set",
     "train": "demos from",
     "test": "tested on",
 }
@@ -56,6 +58,9 @@ def overview_pairs(run: Run, conditions: Mapping[str, Any]) -> dict[str, object]
         for name, label in _SETTINGS.items()
         if run.settings.get(name) not in (None, "", {}, [])
     }
+    if run.kind == "selection" and "tested on" in pairs:  # it stores the given set, with those that were left out
+        pairs["test set"] = pairs.pop("tested on")
+        del pairs["test share"]
     pairs |= {_SUMMARY.get(label, label): brief(text) for label, text in labeled(conditions).items()}
     if "mixed" not in summary and mixed(conditions):
         pairs["mixed"] = "; ".join(mixed(conditions))
@@ -91,11 +96,11 @@ def _outcome_pairs(run: Run) -> dict[str, object]:
     tested = held_out_pairs(summary["held_out"], summary["best"]) if "held_out" in summary else {}
     if run.kind == "selection" and has_score:
         search = None if tested else summary["score"]
-        tested = selection_score_pairs(
-            summary.get("held_out"), summary.get("demos"), search, has_base="has_base" in summary
-        )
+        tested = selection_score_pairs(summary, summary.get("demos"), search)
         shown = {name: value for name, value in shown.items() if name not in ("score", "best", "has_base")}
     labels = {name: _SUMMARY.get(name, name.replace("_", " ")) for name in summary}
+    if summary.get("kept_base"):
+        labels["demos"] = "rejected demos"
     return tested | {labels.get(name, name): value for name, value in shown.items()}
 
 

@@ -87,7 +87,7 @@ class DemoConsensus(Teleprompter):
         app: App | None,
         run: Callable[[Coroutine[Any, Any, Any]], Any],
         *,
-        metric: str | Callable[..., Any],
+        metric: str | Callable[..., Any] | None,
         k: DemoCount = DEFAULT_K,
         metric_threshold: float | None = None,
         max_labeled_demos: int = DEFAULT_MIX.labeled,
@@ -102,6 +102,8 @@ class DemoConsensus(Teleprompter):
     ) -> None:
         super().__init__()
         self._mesh, self._demos, self._run = mesh, demos, run
+        if metric is None:
+            raise TypeError("DemoConsensus() needs a metric: an @app.metric, or the name of one")
         own = app.metrics if app is not None else {}
         self._metric_name = metric if isinstance(metric, str) else _name_of(metric, own)
         self._metric = metrics.find(self._metric_name, own)
@@ -210,7 +212,8 @@ class DemoConsensus(Teleprompter):
         if self._candidates is None:
             return self._runs
         nodes = sum(can_run(one, program, self._options.get("tags") or {}) for one in self._mesh.members())
-        return min(self._runs, math.ceil(self._candidates * scored / max(1, nodes)))
+        runs = (self._candidates - 1) * scored  # the test takes the place of DSPy's program without demos
+        return min(self._runs, math.ceil(runs / max(1, nodes)))
 
     def _warn_of_labeled(self, chosen: Selection) -> None:
         """Warn if `max_labeled_demos` was given alone, and would have changed the result in DSPy."""

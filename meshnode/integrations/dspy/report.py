@@ -29,7 +29,7 @@ class Report:
     """How a compiled program did. Print it for a summary. Scores are 100 times the metric's mean.
 
     held_out: the search's best program against the base, on examples that the search never saw; None without any.
-    kept_base: that program tested worse, so the result is the base.
+    kept_base: that program tested worse, so the result is the base. is_base: it is, for any reason.
     model: the name of the chosen LM, if there was a choice. target, meets_target: the option, and whether it is met.
     usd_per_1000: the cost of 1,000 calls of the result. spent_usd: that of the search. Both are None if unknown.
     complete: False if the budget ended the search. trials: a summary of each candidate.
@@ -40,6 +40,7 @@ class Report:
 
     held_out: HeldOut | None
     kept_base: bool = False
+    is_base: bool = False
     model: str | None = None
     target: float | None = None
     meets_target: bool = False
@@ -72,7 +73,11 @@ class Report:
         return SimpleNamespace, (), msgspec.to_builtins(self) | {"score": self.score}
 
     def _pairs(self) -> dict[str, str]:
-        advice = "give a testset, or at least 40 examples" if self.complete else "the budget ran out; raise budget_usd"
+        advice = (
+            "give a testset, or at least 40 examples that no other set has"
+            if self.complete
+            else "the budget ran out; raise budget_usd"
+        )
         pairs = {"held-out score": f"none; {advice}"}
         if (found := self.held_out) is not None:
             interval = None if self.kept_base else format_bounds(found.interval)
@@ -86,6 +91,8 @@ class Report:
                 else f"{found.difference:+.2f} over the base's {found.base_score:.2f} ({spread}); "
                 f"{'established' if found.established else 'not established'}"
             )
+        if self.is_base and not self.kept_base:
+            pairs["result"] = "the base; no candidate beat it"
         if self.target is not None:
             met = "met" if found is not None else "met on the scoring set, but not tested"
             pairs["target"] = f"{self.target:g}: {met if self.meets_target else 'not met'}"

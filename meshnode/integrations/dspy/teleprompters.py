@@ -175,6 +175,7 @@ class Optimize(Teleprompter):
         report = Report(
             held_out=found.held_out,
             kept_base=is_worse,
+            is_base=chosen.number == 0,
             model=chosen.candidate.state.get(MODEL),
             target=found.target,
             meets_target=found.meets_target,
@@ -260,7 +261,7 @@ class GEPA(MeshGEPA):
             details, best = getattr(best, "detailed_results", None), student.deepcopy()
             if details is not None:
                 best.detailed_results = details
-        return attach(best, Report(held_out=found, kept_base=is_worse), student)
+        return attach(best, Report(held_out=found, kept_base=is_worse, is_base=is_worse), student)
 
 
 async def _rows_of(program: ScriptProgram, examples: Sequence[Any]) -> dict[int, Row]:

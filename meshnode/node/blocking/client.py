@@ -341,7 +341,7 @@ class BlockingMesh:
         made: MeshGEPA = self._dspy("wide_gepa").MeshGEPA(metric, mesh_threads=self._threads, **options)
         return made
 
-    def DemoConsensus(self, metric: Any, **options: Any) -> DemoConsensus:  # noqa: N802 - as above
+    def DemoConsensus(self, metric: Any = None, **options: Any) -> DemoConsensus:  # noqa: N802 - as above
         """Return an optimizer that selects demos by consensus: `mesh.DemoConsensus(metric="exact").compile(…)`."""
         node = self._node
         make = self._dspy("consensus").DemoConsensus

@@ -288,6 +288,6 @@ async def _version_for(mesh: Mesh, request: SelectionRequest) -> int:
         stored = await stored_settings(request.run, request.runs)
         return int(stored.get(VERSION, FIRST_VERSION))
     if request.teaching is not None or request.val is not None:  # no earlier release has run this search
-        require_upgraded(mesh, "a train set of its own" if request.teaching is None else "a teacher")
+        require_upgraded(mesh, "separate train and scoring sets" if request.teaching is None else "a teacher")
         return SEARCH_VERSION
     return await version_of_job(max(FIRST_VERSION, version_of_nodes(mesh, SEARCH_VERSION)), FIRST_VERSION)

@@ -5,14 +5,14 @@ const WITH_DEMOS = 1; // the trial of the held-out rows with the demos; those of
 
 // Return a selection's figures for `drawStats`, the held-out score first. Earlier releases store no `demos` or `tolerated`.
 function selectionStatsOf(run) {
-  const { held_out: test, score, decided, demos, tolerated, has_base: hasBase } = run.summary;
+  const { held_out: test, score, decided, demos, tolerated, has_base: hasBase, kept_base: keptBase } = run.summary;
   const isCompared = test && (demos !== 0 || hasBase);
   return [
-    test ? [`held-out score, on ${counted(test.examples, "example")}`, test.score.toFixed(2)] : ["held-out score", isInProgress(run) ? "not measured yet" : "not measured"],
-    isCompared && differenceStatOf(test, "gain"),
+    test ? [`held-out score, on ${counted(test.examples, "example")}`, (keptBase ? test.base_score : test.score).toFixed(2)] : ["held-out score", isInProgress(run) ? "not measured yet" : "not measured"],
+    isCompared && differenceStatOf(test, keptBase ? "gain of the rejected demos" : "gain"),
     isCompared && [hasBase ? "base" : "without demos", test.base_score.toFixed(2)],
     !test && score !== undefined && ["search score, which is optimistic", score.toFixed(2)],
-    demos !== undefined && ["demos", demos ? formatNumber(demos) : "none did better"],
+    demos !== undefined && [keptBase ? "rejected demos" : "demos", demos ? formatNumber(demos) : "none did better"],
     decided && ["selected by", decided === "mesh" ? "the mesh" : "one node"],
     typeof tolerated === "number" && ["lying nodes tolerated", String(tolerated)],
   ].filter(Boolean);
@@ -26,7 +26,7 @@ function drawSizes(run) {
   $("sizes").hidden = !sizes.length;
   $("size-rows").replaceChildren(...sizes.map((one) => make("tr", {},
     ...[String(one.demos), one.score.toFixed(2), formatNumber(one.examples), tokensOf(one), costOf(one)].map((text) => make("td", { class: "n" }, text ?? "–")),
-    make("td", { class: "status" }, [one.failed && `${formatNumber(one.failed)} failed`, one.demos === chosen && "chosen"].filter(Boolean).join(", ")))));
+    make("td", { class: "status" }, [one.failed && `${formatNumber(one.failed)} failed`, one.demos === chosen && (run.summary.kept_base ? "rejected" : "chosen")].filter(Boolean).join(", ")))));
   $("sizes-chart").style.display = sizes.length > 1 ? "" : "none";
   if (sizes.length < 2) return;
   const points = [...sizes].reverse().map((one) => { // of equal scores, the smaller size wins, and gets the label

@@ -90,8 +90,9 @@ def describe_member(member: Member, round_trip_s: float | None = None) -> dict[s
 def describe_release(member: Member) -> dict[str, Any]:
     """Return a member's release, newest supported state format and app version."""
     links = {"direct_links": True} if member.direct_links else {}
-    apps = {"accepts_apps": True, "protocol_level": member.protocol_level} if member.accepts_apps else {}
-    return {"release": member.release, "format": member.format, "app": member.app, **links, **apps}
+    apps = {"accepts_apps": True} if member.accepts_apps else {}
+    release = {"release": member.release, "format": member.format, "protocol_level": member.protocol_level}
+    return {**release, "app": member.app, **links, **apps}
 
 
 def _by_name(one: dict[str, Any]) -> tuple[str, str]:

@@ -41,7 +41,8 @@ def models_at(server):
 
 @pytest.fixture(scope="module")
 def mesh(server):
-    with meshnode.connect(app=app, models=models_at(server)) as connected:
+    absent = {name: {"base": server.base} for name in ("status-400", "status-404")}
+    with meshnode.connect(app=app, models=models_at(server) | absent) as connected:
         yield connected
 
 
@@ -191,6 +192,14 @@ def test_what_the_nodes_cannot_get_is_reported(optimizer, mesh, dspy, lm):
     assert "settings (tenant)" in warnings
 
 
+@pytest.mark.parametrize("teacher", ["status-400", "status-404"])
+def test_a_teacher_that_only_its_vendor_rejects_costs_nothing(mesh, vendor, teacher):
+    for search in (mesh.demos.select, mesh.optimize):
+        with pytest.raises(meshnode.InvalidInput, match="the teacher cannot run"):
+            search("student", TRAIN, teacher=teacher)
+    assert not vendor.bill
+
+
 def test_an_optimization_is_estimated_and_resumed_with_its_teacher(mesh, vendor, tmp_path):
     options = {"train": TRAIN, "teacher": "big", "max_demos": 2, "max_trials": 3}
     request = optimization_request("student", options)
@@ -244,6 +253,11 @@ async def test_the_command_writes_a_taught_result_and_then_keeps_it(nodes, vendo
         await run(f"demos select student {select} --base taught.json --detach --name again")
         kept = [await run("runs wait again --out kept.json"), await run(f"demos select tuned {select} --out own.json")]
         assert "runs version 1" in (await run("promote student again")).out
+        shown = (await run("runs show again")).out
+        assert "100.00 for the base; the rejected demos: 50.00" in shown
+        assert "test share" not in shown
+        progress = (await run("demos select student val.jsonl -k 1")).err
+        assert progress.index("promoted state") < progress.index("student: ")
         assert "a kept base has none" in (await run("demos verify kept.json")).error
     for done in kept:
         assert done.out.startswith("The base is kept")

@@ -104,7 +104,7 @@ class TestBothSearches:
         val = VAL + TRAIN[:3]
         rows, options = (TRAIN, {"val": val}) if how == "select" else (val, {"train": TRAIN})
         found, _ = ShapeWorld().search(how, rows, test=[*TEST, TRAIN[9], VAL[0]], **options)
-        assert "3 of 27 scoring examples overlap" in str(found.warnings)
+        assert "overlaps with 3 of 27 scoring examples" in str(found.warnings)
         assert "2 test examples are left out" in str(found.warnings)
         assert found.held_out.examples == len(TEST)
 
