@@ -85,7 +85,7 @@ class OptimizationRequest(RunRequest, frozen=True, kw_only=True):
     strategy: str = "random"
     options: Mapping[str, Any] = {}
     reflection_model: str | None = None
-    teaching: Teaching | None = None
+    teacher: str | Teaching | None = None
     max_trials: int = 20
     train: Examples | None = None
     test: Examples | None = None
@@ -113,6 +113,11 @@ class OptimizationRequest(RunRequest, frozen=True, kw_only=True):
     def in_process(self) -> InProcessProgram | None:
         """The program that replaces the mesh's workers and models, if any."""
         return None
+
+    @property
+    def teaching(self) -> Teaching | None:
+        """The user's teacher, if any."""
+        return teaching_of(self.teacher)
 
     @property
     def has_second_stage(self) -> bool:
@@ -167,7 +172,6 @@ def optimization_request(program: str, options: Mapping[str, Any]) -> Optimizati
     fields["instructions"] = _as_tuple(fields.get("instructions"))
     fields["models"] = tuple(dict.fromkeys(_as_tuple(fields.get("models"))))
     fields["target"] = None if fields.get("target") is None else float(fields["target"])
-    fields["teaching"] = teaching_of(fields.pop("teacher", None))
     fields["variables"] = by_name(fields.get("variables"))
     if fields.get("base") is not None:
         with RunWarnings().as_current() as warnings:
