@@ -87,7 +87,8 @@ def _estimate(
 ) -> OptimizationEstimate:
     space, rng = search.space, random.Random(request.seed)
     lengths = _lengths(space.examples, rng)
-    demo_lengths = _lengths(space.demos, rng) or lengths
+    labeled_lengths = _lengths(space.demos, rng) or lengths
+    demo_lengths = labeled_lengths
     if space.teaches_first:  # its demos have every field
         fields = (name for one in predictors or () for name in (*one.inputs, *one.outputs))
         demo_lengths = dict.fromkeys(fields, UNKNOWN_TOKENS * CHARACTERS_PER_TOKEN) | demo_lengths
@@ -116,7 +117,7 @@ def _estimate(
         taught = 0, 0
     else:
         teacher = teacher_for(space, Teacher(space, request.options).indexes)
-        of_teacher = [_request(one, teacher.state, lengths, _lengths(space.demos, rng)) for one in predictors]
+        of_teacher = [_request(one, teacher.state, lengths, labeled_lengths) for one in predictors]
         notes.append(f"{taught[0]} to {taught[1]} of the runs are those of the teacher, {space.teaching.model}")
     # An example is shown with the program's outputs and the current instructions.
     outputs, texts = fmean(one.completion_tokens for one in requests[0]), len(str(space.base.get("instructions", "")))

@@ -20,7 +20,7 @@ from dspy.teleprompt import Teleprompter
 
 from consensus.selection.choice import Weights
 from meshnode.core.logs import get_logger
-from meshnode.core.run_warnings import RunWarnings, active_warnings, warn
+from meshnode.core.run_warnings import collect_warnings, warn
 from meshnode.core.serialization import pack
 from meshnode.errors import InvalidInput, MeshError, RemoteError
 from meshnode.evaluation import metrics
@@ -156,7 +156,7 @@ class DemoConsensus(Teleprompter):
             sets["val"] = val
         if testset is not None:
             sets["test"] = list(testset)
-        with RunWarnings(log.warning, active_warnings.get()).as_current() as warnings:
+        with collect_warnings(log.warning) as warnings:
             chosen = self._chosen(name, student, SelectionStates(self._app, name, student), own_teacher, sets)
             self._warn_of_labeled(chosen)
         chosen = msgspec.structs.replace(chosen, warnings=list(dict.fromkeys([*warnings, *chosen.warnings])))
