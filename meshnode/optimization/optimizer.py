@@ -333,6 +333,8 @@ class Optimizer:
         if self._request.wait_out_outages:  # otherwise the caller sees the failed trials in the result
             self._require_success(self._trials())
             await self._repeat_early_failures()
+        if self._space.teaching is not None:  # its successes say nothing about the program's own model
+            self._require_success([one for one in self._trials() if one.is_scored])
         has_side_runs = isinstance(self._strategy, Gepa) or (
             self._space.teaches_first and not self._space.shows_labeled
         )

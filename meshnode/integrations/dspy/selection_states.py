@@ -35,7 +35,9 @@ class SelectionStates:
         self._student = student
         self._link = link_of(student)
         self._default = default_model(app)
-        self._known = [*models_of(app), *held_models(self._link.built(name)), *filter(None, [self._default])]
+        self._known = list(held_models(self._link.built(name)))
+        if self._default is not None:  # otherwise `@app.lm` may raise here, as it does without the nodes' API key
+            self._known = [*models_of(app), *self._known, self._default]
 
     def of_student(self) -> bytes:
         """Return the state whose demos are scored, and warn of what it lacks."""

@@ -200,6 +200,24 @@ def test_a_teacher_that_only_its_vendor_rejects_costs_nothing(mesh, vendor, teac
     assert not vendor.bill
 
 
+def test_a_working_teacher_does_not_hide_that_the_student_always_fails(dspy, lm):
+    from meshnode.dspy import Optimize
+
+    search = Optimize(same, teacher_settings={"lm": lm("big")}, max_demos=1, max_trials=3)
+    with dspy.context(lm=lm("status-400")), pytest.raises(meshnode.MeshError, match="no example succeeded"):
+        search.compile(student(), trainset=as_examples(dspy, TRAIN[:4]))
+
+
+def test_a_client_need_not_be_able_to_build_the_model_of_the_app(mesh, dspy):
+    from meshnode.integrations.dspy.selection_states import SelectionStates
+
+    without_key = meshnode.App()
+    without_key.lm(lambda: {}["API_KEY"])
+    with dspy.context(lm=None):
+        state = SelectionStates(without_key, "student", mesh.remote("student")).of_student()
+    assert json.loads(state)["self"]["lm"] is None
+
+
 def test_an_optimization_is_estimated_and_resumed_with_its_teacher(mesh, vendor, tmp_path):
     options = {"train": TRAIN, "teacher": "big", "max_demos": 2, "max_trials": 3}
     request = optimization_request("student", options)
