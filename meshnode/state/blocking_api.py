@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import sys
-from collections.abc import Mapping
-from contextlib import ExitStack, suppress
+import threading
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager, suppress
 from types import TracebackType
 from typing import Any, TypeVar
 
@@ -107,6 +108,19 @@ class BlockingWatch(BlockingStream[VariableChange]):
             raise
 
 
+@contextmanager
+def _ending_if_interrupted(run: Runner, end: Callable[[], None]) -> Iterator[None]:
+    """End a session after Ctrl-C, which may come just after a call has succeeded, or before it has begun."""
+    try:
+        yield
+    except InvalidInput:  # nothing has started, and an earlier entry may still be running
+        raise
+    except BaseException:
+        with suppress(Closed):
+            run(call_now(end))
+        raise
+
+
 class BlockingSession:
     """A blocking context manager for `meshnode.state.sessions.Session`."""
 
@@ -137,7 +151,8 @@ class BlockingSession:
         return self._session.key
 
     def __enter__(self) -> BlockingSession:
-        self._run(self._session.start())
+        with _ending_if_interrupted(self._run, self._session._resign):
+            self._run(self._session.start())
         self._activate()
         return self
 
@@ -149,8 +164,9 @@ class BlockingSession:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        self._around.close()
-        self._run(self._session.stop())
+        with _ending_if_interrupted(self._run, self._session._resign):
+            self._around.close()
+            self._run(self._session.stop())
 
 
 class BlockingHolderSession(BlockingSession):
@@ -162,25 +178,28 @@ class BlockingHolderSession(BlockingSession):
         self.token = session.token
 
 
+class ThreadHolds(threading.local):
+    """The holds whose blocks the current thread is running."""
+
+    def __init__(self) -> None:
+        self.entered: list[Hold] = []
+
+
 class BlockingHold:
     """A single-use context manager that waits for a name, and holds it within the block."""
 
-    def __init__(self, run: Runner, hold: Hold) -> None:
+    def __init__(self, run: Runner, hold: Hold, thread_holds: ThreadHolds | None = None) -> None:
         self._run = run
         self._hold = hold
+        self._thread_holds = thread_holds or ThreadHolds()
         self._block = ExitStack()
 
     def __enter__(self) -> BlockingHolderSession:
-        try:
+        with _ending_if_interrupted(self._run, self._hold.abandon), ExitStack() as stack:
             session = BlockingHolderSession(self._run, self._run(self._hold.acquire()))
-        except InvalidInput:  # nothing was acquired, and an earlier entry may still hold the name
-            raise
-        except BaseException:
-            with suppress(Closed):  # Ctrl-C may come just as the name is granted
-                self._run(call_now(self._hold.abandon))
-            raise
-        with ExitStack() as stack:
             stack.push(session)
+            self._thread_holds.entered.append(self._hold)
+            stack.callback(self._thread_holds.entered.remove, self._hold)
             session._activate()
             self._block = stack.pop_all()
         return session

@@ -4,12 +4,16 @@ The name is a variable of the holder's session, and its version is the holder's 
 session in advance, and sleeps until the variable is removed. The state machine has then passed it to the first waiter.
 Below `formats.SUCCESSION`, the waiters race to register it instead. The waiters of one node take turns, so each node
 renews one session for a name.
+
+A stopping node first ends the block: `alive` turns false, and an asynchronous block is canceled. The session is still
+renewed and accepts writes until the block exits, so that its cleanup does not overlap with the next holder.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+from collections.abc import Callable
 from types import TracebackType
 from typing import SupportsFloat
 
@@ -18,6 +22,8 @@ from consensus.machines.sessions import AWAITS, WRITER
 from consensus.machines.values import MAX_NAME_LENGTH
 from consensus.machines.variables import Command, Unregister
 from meshnode.core.cleanup import uninterrupted
+from meshnode.core.logs import get_logger
+from meshnode.core.runtime.lifetime import Lifetime
 from meshnode.errors import (
     Closed,
     InvalidInput,
@@ -30,6 +36,8 @@ from meshnode.errors import (
 from meshnode.recovery import Reason
 from meshnode.state.sessions import RETRY_S, Session, Sessions
 from meshnode.state.variables import WRITE_TIMEOUT_S
+
+log = get_logger("meshnode.sessions")
 
 
 class HolderSession(Session):
@@ -87,7 +95,7 @@ class HolderSession(Session):
             super()._report_loss(name=self.name, **fields)
 
     async def _propose(self, command: Command, timeout_s: float) -> Result:
-        if isinstance(command, Unregister) and command.name == self.name and self.alive:
+        if isinstance(command, Unregister) and command.name == self.name and self._has_lease:
             raise InvalidInput(f"{self.name} is held by this session; leave the `hold` block to release it")
         return await super()._propose(command, timeout_s)
 
@@ -109,6 +117,8 @@ class Hold:
         self._session = HolderSession(sessions, name, ttl_s)  # replaced if it ends during the wait
         self._is_used = False
         self._block = contextlib.AsyncExitStack()
+        self._block_lifetime = Lifetime()  # its end cancels an asynchronous block
+        self._is_block_canceled: Callable[[], bool] = lambda: False
 
     async def acquire(self) -> HolderSession:
         """Wait for the name, and return the session that holds it. Raises MeshTimeout, InvalidInput or Closed."""
@@ -119,7 +129,7 @@ class Hold:
         may_wait = self._timeout_s != 0
         try:
             async with (
-                self._sessions.lifetime.guard(),
+                self._sessions.waiting.guard(),
                 asyncio.timeout(self._timeout_s if may_wait else WRITE_TIMEOUT_S),
             ):
                 await self._acquire_in_turn(may_wait=may_wait)
@@ -134,7 +144,11 @@ class Hold:
     async def __aenter__(self) -> HolderSession:
         session = await self.acquire()
         self._block.enter_context(session.activate())
-        await self._block.enter_async_context(session._lifetime.guard())
+        await self._block.enter_async_context(session._lifetime.attach(self._block_lifetime).guard())
+        task = asyncio.current_task()
+        assert task is not None, "the guard needs a task too"
+        earlier_cancellations = task.cancelling()
+        self._is_block_canceled = lambda: task.cancelling() > earlier_cancellations
         return session
 
     async def __aexit__(
@@ -145,7 +159,7 @@ class Hold:
             await self._block.__aexit__(kind, error, traceback)
         except Closed:  # the guard has canceled the block, and nothing else has
             is_lost = True
-        if self._session.alive:
+        if self._session._has_lease:
             await uninterrupted(self._session.stop())
         if is_lost:
             raise SessionEnded(f"{self._name} is no longer held, because its session has ended; hold it again")
@@ -163,13 +177,37 @@ class Hold:
                 self.abandon()
                 await asyncio.sleep(RETRY_S)
                 self._session = HolderSession(self._sessions, self._name, self._ttl_s)
+            self._sessions.waiting.check()  # the guard cancels only in the loop's next iteration
         except BaseException:
             self.abandon()
             turn.release()
             raise
-        # Only after the release, so that the waiters of other nodes come first.
+
+        def on_released(_: object) -> None:
+            self._sessions.block_stoppers.discard(self._stop_block)
+            turn.release()  # only now, so that the waiters of other nodes come first
+
+        self._sessions.block_stoppers.add(self._stop_block)
         assert self._session._renewing is not None
-        self._session._renewing.add_done_callback(lambda _: turn.release())
+        self._session._renewing.add_done_callback(on_released)
+
+    async def _stop_block(self, timeout_s: float) -> None:
+        """Tell the block to end, and wait until it has exited."""
+        session = self._session
+        session._work.close()
+        try:
+            async with asyncio.timeout(timeout_s):
+                # A second cancellation would interrupt the cleanup that the first has started.
+                while session._has_lease and self._is_block_canceled():  # noqa: ASYNC110 - asyncio has no such event
+                    await asyncio.sleep(RETRY_S)
+                self._block_lifetime.close()
+                await session._lifetime.wait_closed()
+        except TimeoutError:
+            log.warning(
+                "releasing a name whose block is still running; to give it more time, raise leave_timeout_s",
+                name=self._name,
+                timeout_s=timeout_s,
+            )
 
     def _timeout_error(self) -> MeshTimeout:
         holder = self._session.variables._holder(self._name)

@@ -27,7 +27,7 @@ import contextlib
 import hashlib
 import math
 import secrets
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import ExitStack
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, SupportsFloat
@@ -87,12 +87,15 @@ class Session:
         self._id = secrets.token_hex(16)
         self._renewing: asyncio.Task[None] | None = None
         self._started = False
+        self._may_exist = False  # the mesh may have applied its Start
+        self._is_confirmed = False  # the mesh has done so
         self._lease_s = 0.0  # how long a confirmed renewal lasts here
         self._sent_at = -math.inf  # when the last confirmed renewal was sent
         self._is_due = asyncio.Event()  # for a renewal
         self._lifetime = state.freshness.lifetime.child()  # closed on the loop; any thread may set `_has_ended`
+        self._work = self._lifetime.child()  # ends earlier if a stopping node lets a `hold` block clean up
         self._has_ended = False
-        self._has_resigned = False  # it was stopped while alive
+        self._has_resigned = False  # it was stopped before it could be lost
         self._was_seen = False  # in the local copy, which may lag at first
         self._names: dict[str, float] = {}  # its variables, each with its first version; infinite until confirmed
         self._here = ExitStack()
@@ -101,7 +104,11 @@ class Session:
     @property
     def alive(self) -> bool:
         """Whether this node holds the session. It turns false for good, before the mesh can expire the session."""
-        if self._renewing is None:
+        return self._has_lease and not self._work.is_closed
+
+    @property
+    def _has_lease(self) -> bool:
+        if not self._is_confirmed:
             return False
         was_seen = self._was_seen  # read first, because another thread may apply the Start meanwhile
         if self._state.machine.sessions.get(self._id) is not None:
@@ -115,9 +122,7 @@ class Session:
     async def wait_ended(self) -> None:
         """Wait until `alive` is false: the session was stopped, revoked or not renewed, or its node has stopped."""
         if self.alive:
-            with contextlib.suppress(Closed):
-                async with self._lifetime.guard():
-                    await asyncio.Future()
+            await self._work.wait_closed()
 
     @property
     def key(self) -> str:
@@ -126,7 +131,7 @@ class Session:
 
     async def catch_up(self) -> None:
         """Wait, with a timeout, until `values` reflects this node's writes. Raises SessionEnded if it was lost."""
-        if self._renewing is not None and not self._has_resigned:  # a task may outlast the block that created it
+        if self._is_confirmed and not self._has_resigned:  # a task may outlast the block that created it
             self._live_id()
         with contextlib.suppress(NoLeader):
             await self._state.reach(self._state.written_index, OWN_WRITES_S)
@@ -156,7 +161,11 @@ class Session:
     here = activate  # its name in earlier releases
 
     async def start(self) -> None:
-        """Begin the session. Raises InvalidInput (`ttl_s` is out of bounds), NoLeader, OutcomeUnknown."""
+        """Begin the session. Raises InvalidInput (`ttl_s` is out of bounds), NoLeader, OutcomeUnknown or Closed.
+
+        If this fails or is canceled, whatever has reached the mesh is removed in the background.
+        """
+        self._sessions.lifetime.check()
         if self._started:
             raise InvalidInput("a session can be started only once; create a new one")
         self._started = True
@@ -170,17 +179,33 @@ class Session:
         lag_s = self._state.log_time_lag_s
         begin = replace(begin, ttl_ms=max(begin.ttl_ms, int((self._ttl_s * (1 - MAX_LAG_SHARE) + lag_s) * 1000)))
         self._lease_s = (begin.ttl_ms / 1000 - lag_s) * (1 - CLOCK_RATE_MARGIN)
+        # A cancellation must not reach this write, or the Stop that undoes it could arrive first.
+        opening = asyncio.create_task(self._open(begin))
+        self._renewing = asyncio.create_task(self._renew_and_release(opening))
+        self._sessions.opened.add(self)
+        try:
+            await uninterrupted(opening)
+            if self._has_lease and not self._was_seen:
+                with contextlib.suppress(MeshError):
+                    await self._state.barrier("linearizable")
+            self._sessions.lifetime.check()
+        except BaseException:
+            self._resign()
+            raise
+
+    async def _open(self, begin: Start) -> None:
         for _ in range(2):  # the first may have used up its lease while it waited for a leader
             self._sent_at = _clock()
-            await self._state.propose(begin)
-            if not self._needs_renewal:
+            try:
+                await self._state.propose(begin)
+            except OutcomeUnknown:
+                self._may_exist = True
+                raise
+            self._may_exist = True
+            if self._has_resigned or not self._needs_renewal:
                 break
-        self._sessions.opened.add(self)
-        self._renewing = asyncio.get_running_loop().create_task(self._renew_and_release())
+        self._is_confirmed = True
         self._check_lease()
-        if self.alive and not self._was_seen:
-            with contextlib.suppress(MeshError):
-                await self._state.barrier("linearizable")
 
     async def stop(self) -> None:
         """End the session and remove its variables. Without a leader, the removal continues in the background."""
@@ -213,15 +238,16 @@ class Session:
 
     def _live_id(self) -> str:
         """Return the session's id. Raises SessionEnded, or Closed if the node has stopped."""
-        if self.alive:
+        if self._has_lease:
             return self._id
         self._state.freshness.lifetime.check()
-        if self._renewing is None:
+        if not self._is_confirmed:
             raise SessionEnded("the session has not started; use it in a `with` block")
         raise SessionEnded(f"session {self.key} has ended; stop the work that depended on it, and open a new session")
 
     def _resign(self) -> None:
-        self._has_resigned |= self.alive
+        if self._has_lease or not self._is_confirmed:
+            self._has_resigned = True
         self._lifetime.close()
 
     async def _propose(self, command: Command, timeout_s: float) -> Result:
@@ -253,7 +279,7 @@ class Session:
             self._sessions.removals.remove(name, self._on_removal)
 
     def _on_removal(self) -> None:
-        if self.alive:
+        if self._has_lease:
             for name in self._names:
                 self._end_if_lost(name)
         else:
@@ -284,29 +310,35 @@ class Session:
 
     def _check_lease(self) -> None:
         """Trigger a renewal or the end when it is time, and schedule the next check."""
-        if not self.alive:
+        if not self._has_lease:
             self._lifetime.close()
             return
         if self._needs_renewal:
             self._is_due.set()
         asyncio.get_running_loop().call_later(min(CHECK_S, self._ttl_s / 10, self._left_s), self._check_lease)
 
-    async def _renew_and_release(self) -> None:
+    async def _renew_and_release(self, opening: asyncio.Task[None]) -> None:
         try:
             with contextlib.suppress(Closed):
                 async with self._state.freshness.lifetime.guard():
-                    with contextlib.suppress(Closed, SessionEnded):
-                        async with self._lifetime.guard():
-                            await self._renew()
-                    self._lifetime.close()
-                    if not self._has_resigned:
-                        self._report_loss()
-                    await self._release()
+                    await asyncio.wait([opening])
+                    if self._is_confirmed:
+                        await self._renew_until_ended()
+                    if self._may_exist:
+                        await self._release()
         finally:
             self._lifetime.close()
             self._sessions.opened.discard(self)
             for name in list(self._names):
                 self._forget(name)
+
+    async def _renew_until_ended(self) -> None:
+        with contextlib.suppress(Closed, SessionEnded):
+            async with self._lifetime.guard():
+                await self._renew()
+        self._lifetime.close()
+        if not self._has_resigned:
+            self._report_loss()
 
     def _report_loss(self, **fields: str) -> None:
         cause = "could not be renewed in time" if self._left_s <= 0 else "was revoked"
@@ -314,7 +346,7 @@ class Session:
 
     async def _renew(self) -> None:
         """Renew the session while it is alive. Raises SessionEnded or Closed."""
-        while await self._is_due.wait() and self.alive:
+        while await self._is_due.wait() and self._has_lease:
             sent_at = _clock()
             try:
                 await self._state.propose(Renew(self._id), self._left_s)
@@ -324,7 +356,7 @@ class Session:
                 log.debug("cannot renew a session; retrying", error=str(error))
                 await asyncio.sleep(RETRY_S)
                 continue
-            if self.alive:  # a late confirmation must not revive it
+            if self._has_lease:  # a late confirmation must not revive it
                 self._sent_at = sent_at
             if not self._needs_renewal:
                 self._is_due.clear()
@@ -365,7 +397,9 @@ class Sessions:
         self.opened: set[Session] = set()
         self.removals = RemovalListeners(state)
         self.turns: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()  # of the waiters for each name
-        self.lifetime = state.freshness.lifetime.child()  # of those waiters
+        self.lifetime = state.freshness.lifetime.child()  # in which sessions may start
+        self.waiting = self.lifetime.child()  # in which `hold` may wait for a name
+        self.block_stoppers: set[Callable[[float], Awaitable[None]]] = set()  # one for each held name
 
     def make(self, ttl_s: float, metadata: Mapping[str, str] | None) -> Session:
         """Create a session without starting it."""
@@ -383,6 +417,11 @@ class Sessions:
             mismatch=self._mismatch,
             member=self._member,
         )
+
+    async def stop_holders(self, timeout_s: float) -> None:
+        """End all waits for a name, and give each `hold` block this long to clean up."""
+        self.waiting.close()
+        await asyncio.gather(*(stop(timeout_s) for stop in self.block_stoppers))
 
     async def close(self) -> None:
         """End all open sessions, and all waits for a name."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator
-from contextlib import aclosing, asynccontextmanager
+from contextlib import aclosing, asynccontextmanager, suppress
 from typing import Protocol, TypeVar
 from weakref import WeakSet
 
@@ -71,6 +71,12 @@ class Lifetime:
                 except StopAsyncIteration:
                     return
                 yield item
+
+    async def wait_closed(self) -> None:
+        """Wait for the end."""
+        with suppress(Closed):
+            async with self.guard():
+                await asyncio.Future()
 
     def close(self) -> None:
         """End the lifetime. Idempotent."""

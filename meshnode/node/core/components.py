@@ -194,6 +194,7 @@ class CoreComponents(msgspec.Struct, frozen=True, kw_only=True):
     async def go_offline(self) -> None:
         """After the drain: hand over leadership and leases, announce the departure, and drain the features."""
         limit_s = self.config.leave_timeout_s
+        await self.sessions.stop_holders(limit_s)
         for feature in self.features:
             await feature.interrupt()
         await asyncio.gather(self._hand_over(), *(feature.hand_over() for feature in self.features))

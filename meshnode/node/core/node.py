@@ -412,7 +412,8 @@ class CoreNode:
         ttl_s: how many seconds the name stays taken if this node dies. timeout_s: the longest wait; 0 tries once.
 
         Entering it raises MeshTimeout, InvalidInput or Closed. If the session is lost, the block is canceled, and
-        raises SessionEnded.
+        raises SessionEnded. So it does when the node stops, but then keeps the name while it cleans up, for at most
+        `leave_timeout_s`.
         """
         return Hold(self._running().sessions, name, ttl_s, timeout_s)
 
