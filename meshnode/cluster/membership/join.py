@@ -39,6 +39,15 @@ from meshnode.cluster.membership.messages import (
     encode,
 )
 from meshnode.cluster.membership.network import Network, SeedContact
+from meshnode.cluster.membership.seed_outcomes import (
+    Refused,
+    SeedIsSelf,
+    by_address,
+    combined,
+    describe_failures,
+    ip_of,
+    is_hopeless,
+)
 from meshnode.cluster.membership.swim import Swim
 from meshnode.cluster.membership.udp_transport import GossipTransport, SocketAddress, address_of
 from meshnode.cluster.membership.zmtp_greeting import mechanism_at
@@ -56,26 +65,8 @@ _BACKOFF_S, _BACKOFF_MAX_S = 0.1, 2.0
 _Reply: TypeAlias = JoinResponse | JoinRejection | None
 
 
-class Refused(Exception):
-    """A join through one seed failed. `final`: retrying cannot help. `joiner`: the seed's id, if it is joining too.
-
-    redirect: the address of a member to try instead. hint: the likely cause, if the seed did not respond.
-    """
-
-    def __init__(self, reason: str, *, final: bool, joiner: str = "", redirect: str = "", hint: str = "") -> None:
-        super().__init__(reason)
-        self.final = final
-        self.joiner = joiner
-        self.redirect = redirect
-        self.hint = hint
-
-
 class IdentityInUse(Exception):
     """Another process runs with this node's identity. That ends the join, whatever the other seeds respond."""
-
-
-class SeedIsSelf(Exception):
-    """The seed's address is our own."""
 
 
 class SeedJoiner(msgspec.Struct):
@@ -111,33 +102,37 @@ class SeedJoiner(msgspec.Struct):
             if await self._round(seeds, reasons, deadline):
                 return True
             rounds += 1
-            if self._should_bootstrap(seeds, reasons, rounds):
+            outcomes = by_address(seeds, reasons)
+            if self._should_bootstrap(outcomes, rounds):
                 return False
-            others = [reason for reason in reasons.values() if not isinstance(reason, SeedIsSelf)]
             self.rejecting = {seed for seed, reason in reasons.items() if isinstance(reason, Refused) and reason.final}
-            if len(self.rejecting) == len(others) or loop.time() + backoff >= deadline:
+            if is_hopeless(outcomes) or loop.time() + backoff >= deadline:
                 if earlier and loop.time() >= deadline:
                     reasons = earlier  # the deadline cut this round short, so it saw only timeouts
-                message = _describe_failures(seeds, reasons)
-                raise JoinError(f"cannot join through any seed ({message}){self._missing(reasons)}")
+                message = describe_failures(seeds, reasons)
+                raise JoinError(f"cannot join through any seed ({message}){self._missing(by_address(seeds, reasons))}")
             await asyncio.sleep(backoff)
             backoff = backoff_delay(backoff, _BACKOFF_MAX_S)
 
-    def _should_bootstrap(self, seeds: Sequence[str], reasons: dict[str, Exception], rounds: int) -> bool:
+    def _should_bootstrap(self, outcomes: dict[str, Exception], rounds: int) -> bool:
         """Return whether this node should create the mesh, given the last round of responses."""
         if self.expect is not None:
-            joiners = self._joiners(reasons)
+            joiners = self._joiners(outcomes)
             return len(joiners) >= self.expect and min(joiners) == self.node_id
-        ours = [isinstance(reasons.get(seed), SeedIsSelf) for seed in seeds]
+        ours = [isinstance(outcome, SeedIsSelf) for outcome in outcomes.values()]
         return all(ours) or (ours[0] and rounds >= 2)
 
-    def _joiners(self, reasons: dict[str, Exception]) -> set[str]:
-        return {self.node_id} | {r.joiner for r in reasons.values() if isinstance(r, Refused) and r.joiner}
+    def _joiners(self, outcomes: dict[str, Exception]) -> set[str]:
+        return {self.node_id} | {one.joiner for one in outcomes.values() if isinstance(one, Refused) and one.joiner}
 
-    def _missing(self, reasons: dict[str, Exception]) -> str:
-        if self.expect is None:
-            return ""
-        return f"; {len(self._joiners(reasons))} of the {self.expect} expected nodes are running, start the others"
+    def _missing(self, outcomes: dict[str, Exception]) -> str:
+        """Return the end of an error message, which names what a new mesh is waiting for."""
+        if self.expect is not None:
+            return f"; {len(self._joiners(outcomes))} of the {self.expect} expected nodes are running, start the others"
+        first, *others = outcomes
+        if self.mesh_id is None and any(isinstance(outcomes[seed], SeedIsSelf) for seed in others):
+            return f"; only the first seed, {first}, founds a new mesh, so start that node too"
+        return ""
 
     def on_response(self, answer: JoinResponse | JoinRejection) -> None:
         """Deliver a join response to its pending request, if any."""
@@ -213,23 +208,31 @@ class SeedJoiner(msgspec.Struct):
             raise Refused("resolving the name timed out", final=False) from None
         except OSError as error:
             raise Refused(f"the name can't be resolved ({error.strerror})", final=False) from None
-        attempts = [asyncio.ensure_future(self._contact_address(address, deadline)) for address in addresses]
-        failure = Refused("the name resolves to no address", final=False)
+        if not addresses:
+            raise Refused("the name resolves to no address", final=False)
+        outcomes: dict[SocketAddress, Exception] = {}
+
+        async def attempt(address: SocketAddress) -> SeedContact | None:
+            try:
+                return _reachable(await self._contact_address(address, deadline), addresses)
+            except (Refused, SeedIsSelf) as error:
+                outcomes[address] = error
+                return None
+
+        attempts = [asyncio.create_task(attempt(address)) for address in addresses]
         try:
-            for answer in asyncio.as_completed(attempts):
-                try:
-                    return _reachable(await answer, addresses)
-                except SeedIsSelf:
-                    raise
-                except Refused as error:
-                    failure = error
+            for finished in asyncio.as_completed(attempts):
+                contact = await finished
+                if contact is not None:
+                    return contact
         finally:
             for task in attempts:
                 task.cancel()
             await asyncio.gather(*attempts, return_exceptions=True)
-        if may_redirect and failure.redirect:
-            return await self._contact_seed(failure.redirect, deadline, may_redirect=False)
-        raise failure
+        for outcome in outcomes.values():
+            if may_redirect and isinstance(outcome, Refused) and outcome.redirect:
+                return await self._contact_seed(outcome.redirect, deadline, may_redirect=False)
+        raise combined(outcomes)
 
     async def _contact_address(self, address: SocketAddress, deadline: float) -> SeedContact:
         decoded, over_tcp = await self._request_either_way(address, deadline)
@@ -345,18 +348,6 @@ class SeedJoiner(msgspec.Struct):
         return f"is a node with the same mesh key running there{bound}, and do both clocks agree?"
 
 
-def _describe_failures(seeds: Sequence[str], reasons: dict[str, Exception]) -> str:
-    """Return each seed's failure, without repeating a hint."""
-    parts: list[str] = []
-    hints: set[str] = set()
-    for seed in seeds:
-        reason = reasons[seed]
-        hint = reason.hint if isinstance(reason, Refused) else ""
-        parts.append(f"{seed}: no answer" if hint and hint in hints else f"{seed}: {reason}")
-        hints.add(hint)
-    return "; ".join(parts)
-
-
 def answer_join(
     request: JoinRequest, swim: Swim, mesh_id: str | None, *, dials_back: bool = False
 ) -> JoinResponse | JoinRejection:
@@ -404,8 +395,7 @@ def _reachable(contact: SeedContact, attempts: Sequence[SocketAddress]) -> SeedC
 
 
 def _is_loopback(address: SocketAddress) -> bool:
-    ip = ipaddress.ip_address(str(address[0]).partition("%")[0])
-    return (getattr(ip, "ipv4_mapped", None) or ip).is_loopback
+    return ip_of(address).is_loopback
 
 
 def other_mesh(theirs: str | None, ours: str) -> str:

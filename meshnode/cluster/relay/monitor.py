@@ -18,8 +18,9 @@ from typing import NamedTuple
 
 from channels.rng import chance
 from channels.transport import CHANNEL_NAMES, ChannelName
-from meshnode.cluster.membership.join import Refused, read_answer
+from meshnode.cluster.membership.join import read_answer
 from meshnode.cluster.membership.network import SeedContact
+from meshnode.cluster.membership.seed_outcomes import Refused
 from meshnode.cluster.membership.service import Membership
 from meshnode.cluster.relay import protocol
 from meshnode.cluster.relay.reachability import DialBack, Verdict, blocked_ports
@@ -353,7 +354,6 @@ class AddressMonitor:
             log.warning("this machine's address changed", was=self.direct.address, host=host)
             self.direct = self.direct.at(host)
             self._membership.advertise(*self.direct, outbound_only=False)
-            self._membership.reconnect()
 
     async def _become_direct(self, host: str) -> None:
         async with self._switching:

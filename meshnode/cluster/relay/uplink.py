@@ -11,8 +11,9 @@ from contextlib import suppress
 from channels.rng import chance
 from channels.transport import ChannelName
 from channels.tunnel import splice
-from meshnode.cluster.membership.join import Refused, read_answer
+from meshnode.cluster.membership.join import read_answer
 from meshnode.cluster.membership.messages import JoinRejection, JoinRequest, JoinResponse
+from meshnode.cluster.membership.seed_outcomes import Refused
 from meshnode.cluster.membership.service import Membership
 from meshnode.cluster.membership.udp_transport import Envelope
 from meshnode.cluster.relay import protocol

@@ -42,9 +42,10 @@ async def retry_seeds(
             for seed in seeds:  # one at a time, because a join ends with the first response
                 with contextlib.suppress(JoinError, ConfigError, OSError):
                     async with asyncio.timeout(ATTEMPT_S):
-                        addresses = {seed, *map(address_of, await resolve(seed))}
-                    if addresses.isdisjoint(member.address for member in _live_nodes(membership.members())):
-                        await membership.contact([seed], ATTEMPT_S)
+                        addresses = set(map(address_of, await resolve(seed)))
+                    live = {member.address for member in _live_nodes(membership.members())}
+                    if seed not in live:
+                        await membership.contact(sorted(addresses - live), ATTEMPT_S)
             backoff_s = backoff_delay(backoff_s, RETRY_MAX_S)
         elif not (has_had_peers and membership.me.outbound_only):  # its uplink reconnects by itself
             with contextlib.suppress(JoinError):
