@@ -7,6 +7,7 @@
     messages          wire messages                    effects         actions requested by the core
     settings          timing profiles                  claim_authority interface for signing claims
     join              the join handshake               user_events     user events and queries
+    seed_outcomes     why seeds did not accept a join  dead_retries    which dead members to ping
     udp_transport     UDP and the datagram envelope    tcp_transport   the same over TCP
     peers_file        peers persisted for a restart    channel_peers   registers members with the channels
 

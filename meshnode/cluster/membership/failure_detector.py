@@ -28,9 +28,10 @@ from collections.abc import Sequence
 import msgspec
 
 from meshnode.cluster.membership.broadcast_queue import ITEM_BYTES
+from meshnode.cluster.membership.dead_retries import DeadRetries
 from meshnode.cluster.membership.effects import DuplicateIdentity, Effect, Send, SendReliable
 from meshnode.cluster.membership.local_health import LocalHealth
-from meshnode.cluster.membership.member_table import MemberEntry, transience
+from meshnode.cluster.membership.member_table import MemberEntry
 from meshnode.cluster.membership.member_view import MemberView
 from meshnode.cluster.membership.messages import (
     DATAGRAM_BYTES,
@@ -49,7 +50,6 @@ from meshnode.cluster.membership.settings import Settings
 from meshnode.cluster.membership.suspicion import reprobes_before_suspicion
 from meshnode.cluster.membership.sweep import Sweep
 from meshnode.cluster.membership.timers import Timer, Timers
-from meshnode.core.backoff import backoff_delay
 
 ROOM = DATAGRAM_BYTES - SEAL_BYTES - HEAD_BYTES
 _RELAYS_MAX = 512  # indirect pings in flight; further requests are ignored
@@ -77,6 +77,10 @@ class _Relay(msgspec.Struct, frozen=True):
     sequence: int
 
 
+def _fits(*updates: bytes) -> bool:
+    return sum(len(update) + ITEM_BYTES for update in updates) <= ROOM
+
+
 class Prober:
     """Tracks in-flight probes by sequence number and appends outgoing messages to `out`."""
 
@@ -102,14 +106,16 @@ class Prober:
         self._timed_out: dict[int, int] = {}  # sequence number -> start tick of a timed-out probe
         self._stretches: dict[str, int] = {}  # node id -> timeout multiplier, if its last ack was late
         self._relays: dict[int, _Relay] = {}
-        self._retries: dict[str, tuple[int, int]] = {}  # node id: earliest tick of the next retry, current back-off
+        self._dead_retries = DeadRetries(view.table, rng)
         self._retried: dict[int, MemberEntry] = {}
         self._identified: dict[int, tuple[IdentityHolder, bool]] = {}
         self._verifying: dict[int, tuple[MemberEntry, int]] = {}  # sequence number -> member, rounds left
         self.is_unverified = False
         self._leave_pings: dict[int, str] = {}
         self.leave_acks: set[str] = set()  # members that acknowledged this node's leave
-        self._sweep = Sweep(view, settings, timers, health, rng, ping=self._ping_for_sweep, probe=self._probe_for_sweep)
+        self._sweep = Sweep(
+            view, settings, timers, health, rng, ping=self._ping_without_gossip, probe=self._probe_for_sweep
+        )
         view.suspected = self._on_suspected
         view.doubted = self._on_doubted
         view.twin = lambda record: self.identify(
@@ -158,12 +164,14 @@ class Prober:
             self._end(sequence, self._probes[sequence])  # it may wait long, for helpers that are dead
         self.probe(target, for_sweep=True)
 
-    def _ping_for_sweep(self, target: MemberEntry) -> int:
+    def _ping_without_gossip(self, target: MemberEntry, *, with_record: bool = False) -> int:
         """Ping a member without queued gossip, whose retransmissions would be wasted on the dead."""
         self._sequence += 1
         me = self._view.me
-        claims = list(self._view.claims_against(target))
-        ping = Ping(self._sequence, target.record.node_id, me.record.node_id, me.load, claims)
+        updates = list(self._view.claims_against(target))
+        if with_record and _fits(*updates, me.alive):
+            updates.append(me.alive)
+        ping = Ping(self._sequence, target.record.node_id, me.record.node_id, me.load, updates)
         self._out.append(Send(target.record.address, ping, target.record.node_id))
         return self._sequence
 
@@ -173,25 +181,8 @@ class Prober:
             self.probe(target)
 
     def retry_dead(self) -> None:
-        """Ping dead members whose backoff has expired, in case they or the network have recovered.
-
-        It pings one member of each kind, so that the many clients and workers that never return do not delay a server.
-        """
-        now = self._timers.now
-        dead = [known for known in self._view.table if known.state == "dead"]
-        if len(self._retries) > len(dead):
-            ids = {known.record.node_id for known in dead}
-            self._retries = {node_id: retry for node_id, retry in self._retries.items() if node_id in ids}
-        due: dict[int, list[MemberEntry]] = {}
-        for known in dead:
-            if self._retries.get(known.record.node_id, (0, 0))[0] <= now:
-                due.setdefault(transience(known.record), []).append(known)
-        settings = self._settings
-        for candidates in due.values():
-            target = self._rng.choice(candidates)
-            _, backoff = self._retries.get(target.record.node_id, (0, 0))
-            backoff = backoff_delay(backoff, settings.retry_max_ticks, minimum=settings.retry_interval_ticks)
-            self._retries[target.record.node_id] = (now + backoff, backoff)
+        """Ping some dead members, in case they or the network have recovered."""
+        for target in self._dead_retries.choose():
             self._verify(target, _IDENTITY_ROUNDS if self.is_unverified else 0)
 
     def _verify(self, target: MemberEntry, rounds: int) -> None:
@@ -200,7 +191,7 @@ class Prober:
         A ping without a load report looks outdated, so every release responds with the holder of the sender's identity.
         """
         if not rounds:
-            self._retry(target)
+            self.retry(target)
             return
         self._sequence += 1
         self._verifying[self._sequence] = (target, rounds - 1)
@@ -208,14 +199,9 @@ class Prober:
         ping = Ping(self._sequence, target.record.node_id, self._view.me.record.node_id, NO_LOAD)
         self._out.append(Send(target.record.address, ping, target.record.node_id))
 
-    def reconnect(self, target: MemberEntry | None) -> None:
-        """Reset the backoff of all dead members, and ping `target` now, because this node's network has changed."""
-        self._retries.clear()
-        if target is not None:
-            self._retry(target)
-
-    def _retry(self, target: MemberEntry) -> None:
-        sequence = self._ping(target)
+    def retry(self, target: MemberEntry) -> None:
+        """Ping a member, which may have forgotten this node or its address, and resynchronize if it responds."""
+        sequence = self._ping_without_gossip(target, with_record=True)
         self._retried[sequence] = target
         self._timers.after(self._settings.probe_interval_ticks, self._retried.pop, sequence, None)
 
@@ -241,8 +227,7 @@ class Prober:
     def announce_leave(self, target: MemberEntry) -> None:
         """Notify a member that this node has left. Include our record, in case the member does not know us."""
         me, node_id = self._view.me, target.record.node_id
-        fits = len(me.alive) + len(me.claim) + 2 * ITEM_BYTES <= ROOM
-        claims = (me.alive, me.claim) if fits else (me.claim,)
+        claims = (me.alive, me.claim) if _fits(me.alive, me.claim) else (me.claim,)
         self._leave_pings[self._send_ping(target.record.address, node_id, claims)] = node_id
 
     def on_request(self, request: PingRequest, source: str) -> None:
@@ -289,6 +274,7 @@ class Prober:
         if retried is not None and retried.record.node_id == ack.source:
             # Resynchronize now instead of waiting for the next random exchange.
             if retried.state == "alive":
+                self._retried.clear()  # one exchange is enough, and each opens a connection
                 self._out.append(SendReliable(ack.source, self.offer()))
             return
         if (verifying := self._verifying.pop(ack.sequence, None)) is not None:

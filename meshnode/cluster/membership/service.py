@@ -329,8 +329,8 @@ class Membership:
             info = msgspec.structs.replace(parse_release_info(me.tags.get(TAG, "")), outbound_only=outbound_only)
             self._describe(address=address, channels=dict(channels), tags=info.add_to(me.tags))
 
-    def reconnect(self, node_id: str = "") -> None:
-        """Retry dead members without backoff, and this member immediately, after a change of network."""
+    def reconnect(self, node_id: str) -> None:
+        """Resynchronize with a member immediately, after a change of network."""
         self._run(self._current_core().reconnect(node_id))
 
     def announce_to(self, node_id: str) -> None:

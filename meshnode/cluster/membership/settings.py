@@ -24,7 +24,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     health_max    maximum local health multiplier (Lifeguard); 0 disables it
     gossip_*      updates go to `gossip_fanout` members per interval; see `MemberView.retransmissions`
     push_pull_*   state exchange with a random member; backs off from min to interval while nothing changes
-    retry_*       pings to dead members, with exponential backoff
+    retry_*       pings to dead members; see `dead_retries`
     *_kept_*      retention of dead and departed members
     load_*        minimum interval between load reports
     """
@@ -43,7 +43,6 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     push_pull_min_ticks: int
     push_pull_interval_ticks: int
     retry_interval_ticks: int
-    retry_max_ticks: int
     dead_kept_ticks: int
     left_kept_ticks: int
     load_interval_ticks: int
@@ -66,7 +65,6 @@ LAN = Settings(
     push_pull_min_ticks=5,
     push_pull_interval_ticks=300,
     retry_interval_ticks=50,
-    retry_max_ticks=600,
     dead_kept_ticks=24 * 36_000,
     left_kept_ticks=36_000,
     load_interval_ticks=10,
@@ -82,7 +80,6 @@ WAN = replace(
     push_pull_min_ticks=4,
     push_pull_interval_ticks=240,
     retry_interval_ticks=40,
-    retry_max_ticks=480,
     dead_kept_ticks=24 * 14_400,
     left_kept_ticks=14_400,
     load_interval_ticks=8,

@@ -29,7 +29,7 @@ Example: E is killed and A probes it first. A tick is 100 ms.
 Rules. Suspicion needs no majority, but confirmations shorten its timeout (`suspicion`). A member is dead only when the
 local suspicion expires: a peer's Dead claim merely hastens that (`member_view`). A node refutes a false claim about
 itself with a higher incarnation and responds to a stale one with its current record. Dead members are retained for a
-day and pinged periodically, so partitions heal without a seed (`failure_detector`). If two processes share an identity,
+day and pinged periodically, so partitions heal without a seed (`dead_retries`). If two processes share an identity,
 the newer one stops.
 
 Traffic. Probes and gossip are datagrams of at most 1232 bytes, filled with pending updates (`broadcast_queue`). Every
@@ -315,10 +315,11 @@ class Swim:
         return self._drain_effects()
 
     def reconnect(self, node_id: str) -> list[Effect]:
-        """Retry dead members without backoff. If `node_id` is known, resynchronize with it now, whatever its state."""
+        """Resynchronize with a known member now, whatever its state."""
         known = self._view.table.get(node_id)
         introduction = self.announce_to(node_id)
-        self._prober.reconnect(None if known is self._view.me else known)
+        if known is not None and known is not self._view.me:
+            self._prober.retry(known)
         return [*introduction, *self._drain_effects()]
 
     def describe(self, **changes: object) -> list[Effect]:

@@ -155,7 +155,9 @@ class Events:
             raise TooLarge(f"an event name must have 1 to 64 characters, not {len(name)}")
         number, effects = self._swim().broadcast_event(name, payload, asks=asks)
         if number is None:
-            raise Overloaded("too many events are queued for gossip; send fewer", retry_after_s=1.0)
+            raise Overloaded(
+                "too many events are queued for gossip; send a few a second, or use telemetry", retry_after_s=1.0
+            )
         if gathered is not None:
             self._gathering[number] = gathered
         self._run(effects)
