@@ -365,7 +365,9 @@ class Peers:
             timeout_s = self._timing.connect_s if path.source < 0 else self._timing.handshake_s
             if now - path.opened_at > timeout_s:
                 self._wire.disconnect(path)
-                self._failed(peer, now, f"no connection to {path.address} within {timeout_s:g} s")
+                # A tunnel's own address is on this machine, and would mislead.
+                route = f"to {peer.address}" if path.address == peer.address else "through the relay"
+                self._failed(peer, now, f"no connection {route} within {timeout_s:g} s")
 
     def housekeep(self, now: float) -> bool:
         """Close idle paths, mark dormant peers and adjust for clock drift. Returns whether to run again."""

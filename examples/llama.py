@@ -27,7 +27,7 @@ from pathlib import Path
 
 import httpx
 
-from meshnode.core.host.node_registry import cache_dir
+from meshnode.core.host.user_directories import cache_dir
 
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 NO_SERVER = "llama.cpp is not installed; see https://github.com/ggml-org/llama.cpp/blob/master/docs/install.md"

@@ -20,9 +20,8 @@ from pathlib import Path, PurePosixPath
 from pathspec import GitIgnoreSpec
 
 from meshnode.core.config.secrets import ConfiguredSecrets
-from meshnode.core.host.node_registry import cache_dir
 from meshnode.core.host.saved_mesh import DIRECTORY_VARIABLE, saved_run_store
-from meshnode.core.host.user_directories import state_dir
+from meshnode.core.host.user_directories import cache_dir, state_dir
 from meshnode.core.text.redaction import secret_files_of, secrets_of
 from meshnode.core.text.text_files import read_leniently
 from meshnode.errors import ConfigError, InvalidInput, TooLarge

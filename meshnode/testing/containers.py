@@ -22,7 +22,8 @@ from typing import Any
 
 from meshnode.cluster.security.keyfile import KeyFile, format_keys, make_key
 from meshnode.core.host.node_client import request
-from meshnode.core.host.node_registry import LocalNode, runtime_dir
+from meshnode.core.host.node_registry import LocalNode
+from meshnode.core.host.runtime_directory import runtime_dir
 from meshnode.errors import MeshError
 
 LABEL = "meshnode.cluster"

@@ -13,7 +13,7 @@ from meshnode.cli.connection.flags import host_option, mesh_options
 from meshnode.cli.connection.http_client import get, post
 from meshnode.cli.connection.mesh_connection import MeshConnection
 from meshnode.cli.node.leaving import force_option, retire
-from meshnode.core.host.node_registry import LocalNode, process_start, running
+from meshnode.core.host.node_registry import LocalNode, process_start
 from meshnode.core.text.parse_values import json_or_text
 from meshnode.core.text.suggestions import did_you_mean
 from meshnode.errors import InvalidInput, MeshError, MeshTimeout, RemoteError
@@ -95,7 +95,7 @@ def leave(force: bool, node: MeshConnection, as_json: bool) -> None:
 
 def _route(node: MeshConnection, host: str | None, method: str) -> tuple[LocalNode, str | None]:
     """Choose the node to contact and the one to call. Any of several local nodes can call an ecosystem."""
-    if host is not None or node.is_explicit or len(running()) < 2:
+    if host is not None or not node.has_several_nodes:
         return node.route_to(host)
     one = node.any_node()
     try:

@@ -18,6 +18,7 @@ from meshnode.cluster.security.keyfile import create_key_file
 from meshnode.core.host.detached_process import wait_until
 from meshnode.core.host.node_client import get_json
 from meshnode.core.host.node_registry import running
+from meshnode.core.text.redaction import secrets_of
 from meshnode.errors import ConfigError, MeshError
 from meshnode.testing.ports import reserve_ports
 from meshnode.testing.processes import is_alive, spawn_node, spawn_server, wait_ready
@@ -110,6 +111,8 @@ def _update_setup(record: ClusterRecord, flags: Flags, ports: ExitStack) -> Setu
         note = "" if before.key_file else "; they get a mesh key, so other members must join again"
         print_status(f"restarting the nodes with their data and the new setup{note}")
         stop(alive)
+    if setup.variables != before.variables and (setup.credentials or secrets_of(setup.variables)):
+        print_status(f"API keys are saved in {record.file}, which only you can read, until `meshnode cluster down`")
     record.setup = asdict(setup)
     return setup
 

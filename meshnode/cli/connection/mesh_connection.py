@@ -2,9 +2,9 @@
 
 --node                   that node's HTTP API
 --seed                   a temporary client, which joins through the seed
+MESHNODE_SEEDS           a local node of that mesh, or else a temporary client; a job sets it, and pays for the work
 a node on this machine   its HTTP API; among several, those of the saved mesh
 the saved mesh           a temporary client, because this machine's node is stopped
-the enclosing job        a temporary client, whose work that job pays for
 """
 
 from __future__ import annotations
@@ -30,6 +30,7 @@ from meshnode.core.host.node_registry import (
     running_elsewhere,
 )
 from meshnode.core.host.saved_mesh import load_saved_mesh
+from meshnode.core.host.seeds_variable import SEEDS_VARIABLE, seeds_from_environment
 from meshnode.errors import JoinError, MeshError, Unreachable
 from meshnode.recovery import Reason
 
@@ -43,7 +44,7 @@ OPTIONAL_JOIN_TIMEOUT_S = 10.0  # for a command that can do without the mesh
 class MeshConnection:
     """The connection flags of a command. Nothing is contacted until a method needs it, and `close` undoes that.
 
-    app: run programs in this process. no_mesh: ignore local nodes and the saved mesh.
+    app: run programs in this process. no_mesh: ignore MESHNODE_SEEDS, local nodes and the saved mesh.
     """
 
     node: str | None = None
@@ -65,9 +66,36 @@ class MeshConnection:
         return self.node is not None or bool(self.seeds)
 
     @cached_property
+    def variable_seeds(self) -> tuple[str, ...]:
+        """The seeds in MESHNODE_SEEDS, unless a flag overrides them. Raises ConfigError."""
+        if self.is_explicit or (self.no_mesh and not _is_in_job()):
+            return ()
+        return seeds_from_environment()
+
+    @property
+    def follows_variable(self) -> bool:
+        """Whether the user has chosen the mesh with MESHNODE_SEEDS."""
+        return bool(self.variable_seeds) and not _is_in_job()
+
+    @cached_property
+    def _local_mesh_id(self) -> str | None:
+        """The mesh of `variable_seeds`, if one of its nodes runs on this machine."""
+        member = join_settings.local_member_of(self.variable_seeds, running()) if self.variable_seeds else None
+        return None if member is None else member.mesh_id
+
+    @cached_property
     def is_temporary(self) -> bool:
         """Whether the mesh is reached through a temporary client, which ends with the command."""
-        return bool(self.seeds) or (self.node is None and not running() and bool(load_saved_mesh() or _job_seeds()))
+        if self.is_explicit:
+            return bool(self.seeds)
+        if self.variable_seeds:
+            return self._local_mesh_id is None
+        return not running() and load_saved_mesh() is not None
+
+    @property
+    def has_several_nodes(self) -> bool:
+        """Whether several nodes run on this machine, and the command will use one without being told which."""
+        return not self.is_explicit and not self.is_temporary and len(running()) > 1
 
     @property
     def is_in_process(self) -> bool:
@@ -87,12 +115,19 @@ class MeshConnection:
 
     def any_node(self) -> LocalNode:
         """Return a node for a mesh-wide request. Raises MeshError."""
-        return self._temporary_client() if self.is_temporary else self._noting_cluster(find_any(self.node))
+        if self.is_temporary:
+            return self._temporary_client()
+        return self._noting_cluster(find_any(self.node, self._local_mesh_id))
 
     def own_node(self) -> LocalNode:
         """Return the node for a request that only it can serve: the named or local one, or the seed if it is local."""
         if not self.is_temporary:
-            return self._noting_cluster(find(self.node))
+            return self._noting_cluster(find(self.node, self._local_mesh_id))
+        if self.follows_variable:
+            raise MeshError(
+                f"no node is running here in the mesh of {SEEDS_VARIABLE}; start one, or choose a node with --node",
+                reason=Reason.NO_LOCAL_NODE,
+            )
         if not self.seeds:
             why = running_elsewhere() or "this machine's node is stopped; start it: meshnode up"
             raise MeshError(why, reason=Reason.NO_LOCAL_NODE)
@@ -115,15 +150,17 @@ class MeshConnection:
         client = self.any_node()
         if (host := join_settings.member_at(client, self._mesh_settings["seeds"])) is None:
             raise MeshError("no member has the seed's address; choose one from `meshnode members` with --on HOST")
-        if not self.seeds and load_saved_mesh() is not None:
+        if self.follows_variable:
+            print_status(f"no node of this mesh is running here, so {host} responds; choose another with --on HOST")
+        elif not self.seeds and load_saved_mesh() is not None:
             print_status("this machine's node is stopped, so another member responds; `meshnode up` starts it")
         return client, host
 
     def optional_node(self) -> LocalNode | None:
         """Return a node of this machine's mesh, for a command that can do without it. Warns if it is unreachable."""
         if not self.is_temporary:
-            return self.any_node() if are_one_mesh(my_nodes()) else None
-        if load_saved_mesh() is None:
+            return self.any_node() if are_one_mesh(my_nodes(self._local_mesh_id)) else None
+        if load_saved_mesh() is None and not self.follows_variable:
             return None
         try:
             return self._temporary_client(join_timeout_s=OPTIONAL_JOIN_TIMEOUT_S)
@@ -136,11 +173,15 @@ class MeshConnection:
         return self._config(self._mesh_settings)
 
     def standalone_config(self) -> Config:
-        """Configure a temporary node whose only seeds are those of the environment or the configuration file.
+        """Configure a temporary node that ignores this machine's mesh, but not the seeds of its configuration file.
 
-        Inside a job it is a client, so that the job pays for its work.
+        With `variable_seeds` it is a client, so that an enclosing job pays for its work.
         """
-        config = self._config({"seeds": _job_seeds() or None})
+        if self.variable_seeds:
+            return self.client_config()
+        config = self._config({})
+        if config.sources["seeds"].startswith(SEEDS_VARIABLE):  # which --no-mesh overrides
+            return config.model_copy(update={"seeds": ()})
         return config.model_copy(update={"seeds": config.seeds})  # as if given, so that the node knows it is meant
 
     def optional_mesh_config(self, *, use_local_nodes: bool) -> Config:
@@ -159,7 +200,7 @@ class MeshConnection:
     def _noting_cluster(self, node: LocalNode) -> LocalNode:
         """Return the chosen node. Remember if it belongs to the local cluster, and warn if it was preferred to that."""
         self._cluster_data_dir = self._cluster_data_dir or cluster_data_dir(node.node_id)
-        cluster = cluster_apart_from(node.mesh_id) if self.node is None else None
+        cluster = cluster_apart_from(node.mesh_id) if self.node is None and not self.variable_seeds else None
         if cluster is not None:
             flag = f"--node {cluster['name']}" if self.app is None else f"--seed {cluster['gossip']}"
             print_warning(f"{join_settings.USING_SAVED_MESH}; for the cluster, add {flag}")
@@ -169,10 +210,14 @@ class MeshConnection:
     def _mesh_settings(self) -> dict[str, Any]:
         if self.seeds:
             return {"seeds": self.seeds}
+        if self.follows_variable:
+            return join_settings.settings_for_variable(self.variable_seeds, print_warning)
+        if self.variable_seeds:
+            return {"seeds": self.variable_seeds}  # exactly these tell a client that its job pays
         if not self.is_temporary:
             return join_settings.settings_for_node(self.any_node())
-        saved = join_settings.settings_for_saved_mesh() or {"seeds": _job_seeds()}
-        if not saved["seeds"]:
+        saved = join_settings.settings_for_saved_mesh()
+        if saved is None or not saved["seeds"]:
             raise Unreachable(join_settings.why_no_seed())
         return saved
 
@@ -198,7 +243,7 @@ class MeshConnection:
         return self._client
 
 
-def _job_seeds() -> tuple[str, ...]:
+def _is_in_job() -> bool:
     from meshnode.jobs.workspace import JOB_VARIABLE
 
-    return tuple(os.environ["MESHNODE_SEEDS"].split(",")) if {JOB_VARIABLE, "MESHNODE_SEEDS"} <= {*os.environ} else ()
+    return JOB_VARIABLE in os.environ

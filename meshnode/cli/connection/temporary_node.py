@@ -1,42 +1,29 @@
 """A temporary in-process node for a command, either standalone with an app or as a client of a mesh.
 
-It reads the settings of the host's node, but ignores those that are meant only for that node: `accept_apps`,
-`bootstrap_expect`, `ready_file`, the HTTP credentials and an advertised port. It ignores the data directory, with the
-name and certificate, if that is in use or not writable. A client ignores all models and providers if it lacks the API
-key of any.
+It reads the settings of the host's node, but ignores those that are meant only for that node; see `host_settings`.
 """
 
 from __future__ import annotations
 
 import asyncio
-import os
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
 from contextlib import asynccontextmanager, contextmanager
-from pathlib import Path
 from typing import Any, TypeVar
 
 from meshnode.cli.common.output import print_status
 from meshnode.cli.common.warning_output import input_warnings, print_warning
 from meshnode.cli.node.options import load
-from meshnode.core.addresses import has_port
-from meshnode.core.config.models import settings_of
 from meshnode.core.config.node import Config
-from meshnode.core.host.directory_lock import refuse_if_in_use
 from meshnode.core.host.join_settings import settings_for_seeds
 from meshnode.core.host.node_registry import LocalNode
 from meshnode.core.logs import configure_logs
 from meshnode.core.run_warnings import listen_for_warnings
 from meshnode.core.runtime.event_loop import run
-from meshnode.errors import ConfigError, DirectoryInUse
 from meshnode.node import Node
+from meshnode.node.blocking.host_settings import without_host_settings
 from meshnode.node.blocking.join_progress import report_join_progress
 
 T = TypeVar("T")
-
-_SERVING_SETTINGS = (
-    *("accept_apps", "bootstrap_expect", "ready_file"),
-    *("token_file", "model_key_file", "tls_cert_file", "tls_key_file"),
-)
 
 
 def temporary_node_config(given: Mapping[str, Any], defaults: Mapping[str, Any] | None = None) -> Config:
@@ -51,32 +38,7 @@ def temporary_node_config(given: Mapping[str, Any], defaults: Mapping[str, Any] 
     defaults = {**(settings_for_seeds(config.seeds) if config.seeds else {}), **(defaults or {})}
     taken = {name: value for name, value in defaults.items() if config.sources[name] == "default"}
     config = load(None, **{**given, **taken}) if taken else config
-    ignored = {name for name in _host_settings(config) if given.get(name) is None}
-    return config.model_copy(update={name: Config.model_fields[name].default for name in ignored})
-
-
-def _host_settings(config: Config) -> Iterator[str]:
-    """Yield the settings that are meant for this host's own node, which may share a file or variables with commands."""
-    yield from _SERVING_SETTINGS
-    if config.advertise is not None and has_port(config.advertise):
-        yield "advertise"
-    if config.data_dir is not None and not _is_usable(config.data_dir):
-        yield from ("data_dir", "name", "certificate_file")
-    if config.role == "client":
-        yield from ["app"] if config.http else []  # it only forwards the command's requests
-        try:
-            for model in settings_of(config).values():
-                model.key()
-        except ConfigError:  # only the host's node has the keys
-            yield from ("models", "models_file", "model_urls", "providers")
-
-
-def _is_usable(data_dir: Path) -> bool:
-    try:
-        refuse_if_in_use(data_dir)
-    except DirectoryInUse:
-        return False
-    return os.access(next(filter(os.path.exists, (data_dir, *data_dir.absolute().parents))), os.W_OK)
+    return without_host_settings(config, given)
 
 
 def run_on_temporary_node(config: Config, work: Callable[[Node], Awaitable[T]]) -> T:

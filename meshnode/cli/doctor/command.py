@@ -19,13 +19,15 @@ from meshnode.cli.common.options import json_option
 from meshnode.cli.common.output import print_json, print_table, result_stream
 from meshnode.cli.connection.flags import tls_ca_option
 from meshnode.cli.connection.http_client import get
+from meshnode.cli.connection.mesh_connection import MeshConnection
 from meshnode.cli.doctor.findings import DoctorCheck, print_checks
 from meshnode.cli.doctor.keys import check_exposure, check_keys, keys_of
 from meshnode.cli.doctor.routes import check_absent, check_routes
 from meshnode.cli.monitoring.status import details
 from meshnode.core.addresses import join_address, split_address
 from meshnode.core.host.join_settings import settings_for_saved_mesh, settings_for_seeds
-from meshnode.core.host.node_registry import find, running, running_elsewhere, runtime_dir
+from meshnode.core.host.node_registry import find, running, running_elsewhere
+from meshnode.core.host.runtime_directory import runtime_dir
 from meshnode.core.host.setup_advice import free_base_port, restart_dead_nodes, start_with
 from meshnode.core.host.user_directories import state_dir
 from meshnode.core.text.counts import counted
@@ -71,6 +73,9 @@ def doctor(
     problem; hints do not affect the exit code.
     """
     probed = list(dict.fromkeys([*addresses, *seeds]))
+    connection = MeshConnection(node, tuple(probed))
+    if connection.follows_variable and connection.is_temporary:
+        probed = list(connection.variable_seeds)
     for address in probed:
         split_address(address)
 

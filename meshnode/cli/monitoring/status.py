@@ -13,9 +13,10 @@ from meshnode.cli.connection.flags import host_option, mesh_options
 from meshnode.cli.connection.http_client import get
 from meshnode.cli.connection.mesh_connection import MeshConnection
 from meshnode.core.channel_drops import lost_messages
-from meshnode.core.host.node_registry import running
 from meshnode.core.host.setup_advice import start_with
 from meshnode.core.text.counts import counted
+from meshnode.errors import MeshError
+from meshnode.recovery import Reason
 
 _on = host_option("The node, by name or id [the local node, or the seed].")
 #: Fields of a status that appear only if they are set. A node without a log has no term or commit index.
@@ -100,6 +101,11 @@ def health(host: str | None, node: MeshConnection, as_json: bool) -> None:
 
     Exit 1 if any is unhealthy.
     """
+    if host is None and node.follows_variable and node.is_temporary:  # a container's check must not pass for its seed
+        raise MeshError(
+            "no node of this mesh is running here; start one, or check another with --on HOST",
+            reason=Reason.NO_LOCAL_NODE,
+        )
     found = _report_of(node, host, "health")
     if as_json:
         print_json(found)
@@ -149,7 +155,7 @@ def tools(host: str | None, node: MeshConnection, as_json: bool) -> None:
 
 def _report_of(node: MeshConnection, host: str | None, report: str) -> Any:
     """Return one node's status, health or tools, through another node if necessary."""
-    if host is None and not node.is_explicit and len(running()) > 1:
+    if host is None and node.has_several_nodes:
         target = node.any_node()
         print_status(f"showing {target.name}, one of several nodes on this machine; choose another with --node NAME")
     else:

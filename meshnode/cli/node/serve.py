@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 from channels.errors import AddressInUse
 from meshnode.cli.common.output import print_status
 from meshnode.cli.node.startup_hints import port_conflict_hint, reject_http_seeds, startup_warnings
+from meshnode.core.addresses import is_loopback, split_address
 from meshnode.core.host import file_descriptors
 from meshnode.core.host.directory_lock import refuse_if_in_use
 from meshnode.core.host.disk_reserve import room_bytes
@@ -145,7 +146,7 @@ def _schedule_forced_exit() -> None:
 
 async def _run(node: Node, registration: Path | None, *stops: asyncio.Event) -> None:
     shared_key_file = node.shared_key.file if node.shared_key else None
-    entry = {**node.ready, "variables_url": node.config.variables_url}
+    entry = {**node.ready, "variables_url": node.config.variables_url, "seeds": node.config.seeds}
     with registered(entry, node.token, node.model_key, shared_key_file, path=registration):
         if node.config.ready_file is not None:
             write_ready_file(node.config.ready_file, node.ready)
@@ -199,7 +200,8 @@ def _greet(node: Node) -> None:
         return  # the JSON log has the same information
     ready = node.ready
     key = f" --mesh-key {node.config.key_file}" if node.config.key_file else ""
-    print_status(f"{ready['name']} is ready. Others join with: meshnode start --seed {ready['gossip']}{key}")
+    others = "Others on this machine" if is_loopback(split_address(ready["gossip"])[0]) else "Others"
+    print_status(f"{ready['name']} is ready. {others} join with: meshnode start --seed {ready['gossip']}{key}")
     if ready["http"]:
         scheme = "https" if node.config.tls_cert_file else "http"
         print_status(f"Dashboard: {scheme}://{ready['http']}/. Ctrl-C stops the node.")

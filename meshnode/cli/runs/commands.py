@@ -84,7 +84,7 @@ def list_runs(limit: int, url: str | None, node: MeshConnection, as_json: bool) 
         )
         if (interrupted := next(filter(resume_hint, found), None)) is not None:
             print_status(f"to resume {interrupted.run_id}, {resume_hint(interrupted)}")
-    elif node.is_explicit or (url is None and load_saved_mesh() is not None):
+    elif node.is_explicit or (url is None and (node.follows_variable or load_saved_mesh() is not None)):
         print_status("no reachable host of this mesh has stored runs")
     else:
         from meshnode.core.text.redaction import hide_in_text

@@ -27,7 +27,7 @@ from meshnode.core.config.controllers import read as read_controllers
 from meshnode.core.config.flags import Flag, Unset
 from meshnode.core.config.limits import read_limits
 from meshnode.core.config.models import checked, read_models, urls_by_model
-from meshnode.core.config.parsing import normalize_setting
+from meshnode.core.config.parsing import normalize_setting, split_list
 from meshnode.core.config.sources import SourcedValue, find_file, read_environment, read_file, unknown_setting_message
 from meshnode.core.config.state_url import read_url
 from meshnode.core.config.vendors import VENDORS
@@ -161,7 +161,9 @@ class Config(BaseSettings):
         30.0, gt=0, description="Seconds to keep trying the seeds."
     )
     drain_timeout_s: float = Field(120.0, ge=0, description="Seconds for running work to finish after SIGTERM.")
-    leave_timeout_s: float = Field(5.0, ge=0, description="Seconds allowed for leaving the mesh.")
+    leave_timeout_s: float = Field(
+        5.0, ge=0, description="Seconds allowed for each step of leaving, such as the cleanup of `hold` blocks."
+    )
     call_timeout_s: float = Field(30.0, gt=0, description="The timeout of a handler call, in seconds.")
     task_timeout_s: float = Field(120.0, gt=0, description="The timeout of one program run, in seconds.")
     gossip_profile: Annotated[Literal["lan", "wan", "local"], Flag()] = Field(
@@ -256,7 +258,7 @@ class Config(BaseSettings):
     @field_validator("seeds", "providers", "model_origins", "http_hosts", mode="before")
     @classmethod
     def _split_list(cls, value: Any) -> Any:
-        return tuple(part.strip() for part in value.split(",") if part.strip()) if isinstance(value, str) else value
+        return split_list(value) if isinstance(value, str) else value
 
     @field_validator("tags", "model_urls", mode="before")
     @classmethod

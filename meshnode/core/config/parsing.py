@@ -7,7 +7,8 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from meshnode.core.text.text_files import path_of
+from meshnode.core.text.text_files import path_of, read_text
+from meshnode.errors import ConfigError
 
 _SIZE = re.compile(r"\d+(\.\d+)?\s*([kmgtpe]i?)?b?", re.IGNORECASE)
 
@@ -31,6 +32,19 @@ def unquoted(value: str) -> str:
     """Strip the quotes and trailing \\r that some environment-file loaders leave on a value."""
     bare = value.strip()
     return bare[1:-1] if len(bare) > 1 and bare[0] == bare[-1] and bare[0] in "\"'" else bare
+
+
+def variable_from_file(variable: str, file: str) -> str:
+    """Return the value in the file that a variable names. Raises ConfigError."""
+    content = unquoted(read_text(path_of(file), called=f"{variable}:"))
+    if not content:
+        raise ConfigError(f"{variable}: {file} is empty")
+    return content
+
+
+def split_list(text: str) -> tuple[str, ...]:
+    """Return the items of a comma-separated list."""
+    return tuple(part.strip() for part in text.split(",") if part.strip())
 
 
 def _tags(value: Any) -> Any:

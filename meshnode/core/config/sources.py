@@ -16,9 +16,9 @@ from typing import TYPE_CHECKING, Any
 
 from meshnode.core.config.flags import flag_name
 from meshnode.core.config.models import resolve_paths
-from meshnode.core.config.parsing import unquoted
+from meshnode.core.config.parsing import unquoted, variable_from_file
 from meshnode.core.text.suggestions import closest_match
-from meshnode.core.text.text_files import path_of, read_text
+from meshnode.core.text.text_files import path_of
 from meshnode.core.text.toml_files import read_toml
 from meshnode.errors import ConfigError
 
@@ -97,7 +97,7 @@ def read_environment(known: Mapping[str, FieldInfo]) -> dict[str, SourcedValue]:
             raise ConfigError(f"there is no variable {variable}; did you mean {_nearest(variable, variables)}?")
         if PREFIX + base_name.upper() in os.environ:
             raise ConfigError(f"{variable} and {PREFIX}{base_name.upper()} both set {base_name}; keep one")
-        given[base_name] = SourcedValue(_content(variable, value), variable)
+        given[base_name] = SourcedValue(variable_from_file(variable, value), variable)
     return given
 
 
@@ -114,13 +114,6 @@ def _nearest(name: str, known: Iterable[str]) -> str:
     found = closest_match(name.replace("-", "_").lower(), candidates, cutoff=0.0)
     assert found is not None  # any name passes a cutoff of 0
     return candidates[found]
-
-
-def _content(variable: str, file: str) -> str:
-    content = unquoted(read_text(path_of(file), called=f"{variable}:"))
-    if not content:
-        raise ConfigError(f"{variable}: {file} is empty")
-    return content
 
 
 def _lines(text: str) -> dict[str, int]:

@@ -1,11 +1,13 @@
 """Operating system facilities: files, directories, locks and local sockets.
 
 node_registry       lets the command line find local nodes
+runtime_directory   where their records are
 local_cluster       the running nodes of `meshnode cluster up`
 node_client         the client of a node's HTTP API
 inherited_settings  the settings that clients, jobs and joiners take over
 join_settings       how a client joins this machine's mesh
-user_directories    the user's home and state directories
+seeds_variable      reads MESHNODE_SEEDS
+user_directories    the user's home, state and cache directories
 socket_directories  directories for worker sockets
 unix_socket         a framed Unix socket server for workers
 directory_lock      checks whether a data directory is in use

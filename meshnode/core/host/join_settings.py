@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import socket
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from typing import Any
 
 from meshnode.core.addresses import join_address, split_address
@@ -21,6 +22,7 @@ from meshnode.core.host.node_registry import (
     running_elsewhere,
 )
 from meshnode.core.host.saved_mesh import load_saved_mesh
+from meshnode.core.host.seeds_variable import SEEDS_VARIABLE
 from meshnode.core.host.system_info import working_directory
 from meshnode.errors import ConfigError, MeshError
 
@@ -91,9 +93,8 @@ def settings_for_saved_mesh() -> dict[str, Any] | None:
     if (saved := load_saved_mesh()) is None:
         return None
     mesh_id = saved.mesh_id
-    for node in running():
-        # A node in this process may be waiting for this very thread.
-        if node.mesh_id == mesh_id and node.pid != os.getpid():
+    for node in _other_processes():
+        if node.mesh_id == mesh_id:
             try:
                 return settings_for_node(node)
             except MeshError:
@@ -121,18 +122,56 @@ def settings_for_node(node: LocalNode) -> dict[str, Any]:
 
 def settings_for_seeds(seeds: Sequence[str]) -> dict[str, Any]:
     """Return the other settings for these seeds, if they belong to the mesh of a local node or to the saved mesh."""
-    nodes, saved = running(), load_saved_mesh()
-    if not nodes and saved is None:
-        return {}
-    addresses = {address for seed in seeds for address in _addresses_of(seed)}
+    settings = _settings_for_known_mesh(seeds, running())
+    settings.pop("seeds", None)
+    return settings
+
+
+def settings_for_variable(seeds: Sequence[str], warn: Callable[[str], object]) -> dict[str, Any]:
+    """Return the settings for the mesh that MESHNODE_SEEDS names. Its members on this machine are seeds too.
+
+    warn: is told if this machine has another mesh.
+    """
+    nodes = _other_processes()
+    known = _settings_for_known_mesh(seeds, nodes)
+    if not known and (nodes or load_saved_mesh() is not None):
+        warn(f"using the mesh of {SEEDS_VARIABLE} ({seeds[0]}), not this machine's; for that, unset the variable")
+    return known | {"seeds": tuple(dict.fromkeys([*seeds, *known.get("seeds", ())]))}
+
+
+def local_member_of(seeds: Sequence[str], nodes: list[LocalNode]) -> LocalNode | None:
+    """Return a local node that was started with one of these seeds, or whose mesh has a member there."""
     for node in nodes:
-        try:
-            if node.gossip in addresses or any(one["address"] in addresses for one in get_json(node, "/members")):
-                return _shared_settings(node)
-        except MeshError:
-            continue  # the node is stopping or busy
-    settings = {} if saved is None else saved.client_settings()
-    return {} if addresses.isdisjoint(settings.pop("seeds", ())) else settings
+        if not set(seeds).isdisjoint(node.seeds):
+            return node
+    addresses = _addresses_of(*seeds) if nodes else set()
+    for node in nodes:
+        if node.gossip in addresses:
+            return node
+        with suppress(MeshError):  # the node is stopping or busy
+            if any(one["address"] in addresses for one in get_json(node, "/members", timeout_s=_LOCAL_TIMEOUT_S)):
+                return node
+    return None
+
+
+def _other_processes() -> list[LocalNode]:
+    """Return the local nodes, except one in this process, which may be waiting for this very thread."""
+    try:
+        return [node for node in running() if node.pid != os.getpid()]
+    except (ConfigError, OSError):  # a client needs no runtime directory
+        return []
+
+
+def _settings_for_known_mesh(seeds: Sequence[str], nodes: list[LocalNode]) -> dict[str, Any]:
+    node = local_member_of(seeds, nodes)
+    if node is not None:
+        with suppress(MeshError):  # the node is stopping or busy
+            return settings_for_node(node)
+    saved = load_saved_mesh()
+    if saved is None:
+        return {}
+    settings = saved.client_settings()
+    return {} if _addresses_of(*seeds).isdisjoint(settings["seeds"]) else settings
 
 
 def local_node_at(seeds: Sequence[str]) -> LocalNode | None:
@@ -166,11 +205,11 @@ def _shared_settings(node: LocalNode) -> dict[str, Any]:
     return {name: values[name] for name in HOST_SETTINGS if values.get(name)}
 
 
-def _addresses_of(seed: str) -> set[str]:
-    """Return a seed as written and as the numeric addresses that members advertise."""
-    host, port = split_address(seed)
-    try:
-        found = socket.getaddrinfo(host, port, type=socket.SOCK_DGRAM)
-    except OSError:
-        return {seed}  # the join will report the error
-    return {seed, *(join_address(str(info[4][0]), port) for info in found)}
+def _addresses_of(*seeds: str) -> set[str]:
+    """Return seeds as written and as the numeric addresses that members advertise."""
+    addresses = set(seeds)
+    for host, port in map(split_address, seeds):
+        with suppress(OSError):  # the join will report the error
+            found = socket.getaddrinfo(host, port, type=socket.SOCK_DGRAM)
+            addresses.update(join_address(str(info[4][0]), port) for info in found)
+    return addresses

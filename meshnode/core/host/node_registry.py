@@ -1,8 +1,6 @@
 """The registry of this user's local nodes, where the command line finds their addresses and tokens.
 
-Each node has an owner-only JSON file in the runtime directory:
-
-    $MESHNODE_RUNTIME_DIR, else $XDG_RUNTIME_DIR/meshnode, else ~/.cache/meshnode/run
+Each node has an owner-only JSON file in the `runtime_directory`.
 
 It contains the `--ready-file` record, the token, the gateway's API key, the host, and the process start time, which
 guards against PID reuse. Readers remove the files of their own host's dead processes. The node of `meshnode up` has its
@@ -15,7 +13,6 @@ import contextlib
 import json
 import os
 import secrets
-import stat
 import subprocess
 from collections.abc import Iterator, Mapping
 from pathlib import Path
@@ -25,6 +22,7 @@ from urllib.parse import urlsplit
 from meshnode.core.host.atomic_files import write_atomic
 from meshnode.core.host.build import installed_build
 from meshnode.core.host.process_records import is_from_this_host, lock_holder, may_be_local, origin
+from meshnode.core.host.runtime_directory import runtime_dir, runtime_paths
 from meshnode.core.host.saved_mesh import (
     DIRECTORY_VARIABLE,
     PROCESS_FILE,
@@ -32,7 +30,6 @@ from meshnode.core.host.saved_mesh import (
     load_saved_mesh,
     mesh_directory,
 )
-from meshnode.core.host.user_directories import home
 from meshnode.core.text.suggestions import did_you_mean
 from meshnode.core.text.text_files import read_text
 from meshnode.errors import ConfigError, MeshError
@@ -69,6 +66,7 @@ class LocalNode(NamedTuple):
     tls_fingerprint: str | None = None
     build: str | None = None
     variables_url: str | None = None
+    seeds: tuple[str, ...] = ()
 
     @property
     def url(self) -> str:
@@ -98,7 +96,7 @@ def registered(
 def running() -> list[LocalNode]:
     """Return the running nodes sorted by name, removing stale entries."""
     found = []
-    entries = sorted(_nodes_dir().glob("*.json"))
+    entries = _entries()
     for path in [*entries, *_saved_mesh_entry()]:
         record = read_private(path)
         if record is None or not {"pid", "started"} <= record.keys():
@@ -107,26 +105,28 @@ def running() -> list[LocalNode]:
             # Earlier releases named no host, and other hosts may share the home directory.
             is_own = is_from_this_host(record) if "host" in record else not path.is_relative_to(os.path.expanduser("~"))
             if path in entries and is_own:
-                path.unlink(missing_ok=True)
+                with contextlib.suppress(OSError):  # the directory may be read-only
+                    path.unlink()
         elif record.get("http"):
             names = ("token", "name", "node_id", "pid", "gossip", "mesh_id", "model_key", "tls_fingerprint", "build")
             values = {field: record.get(field) for field in (*names, "variables_url")}
             if record.get("model_key_file"):  # the key may have been rotated since the node started
                 with contextlib.suppress(ConfigError):
                     values["model_key"] = read_shared_key(Path(record["model_key_file"]))
-            found.append(LocalNode(record["http"], tls=bool(values["tls_fingerprint"]), **values))
+            seeds = tuple(record.get("seeds", ()))
+            found.append(LocalNode(record["http"], tls=bool(values["tls_fingerprint"]), seeds=seeds, **values))
     return sorted(found, key=lambda node: (node.name or "", node.http))
 
 
-def find(wanted: str | None) -> LocalNode:
+def find(wanted: str | None, mesh_id: str | None = None) -> LocalNode:
     """Resolve `--node`: a name, an id, HOST:HTTPPORT or a URL. None selects the only local node.
 
-    If nodes of several meshes run here, None considers only those of the saved mesh.
+    If nodes of several meshes run here, None considers only `my_nodes(mesh_id)`.
 
     Credentials for a remote node come from MESHNODE_TOKEN_FILE and MESHNODE_MODEL_KEY_FILE. Raises MeshError unless
     exactly one node matches.
     """
-    nodes = my_nodes() if wanted is None else running()
+    nodes = my_nodes(mesh_id) if wanted is None else running()
     if wanted is None:
         matches = nodes
     elif ":" in wanted:
@@ -169,19 +169,21 @@ def running_elsewhere() -> str | None:
 
 
 def _other_hosts() -> list[str]:
-    records = filter(None, map(read_private, _nodes_dir().glob("*.json")))
+    records = filter(None, map(read_private, _entries()))
     return sorted({str(one["host"]) for one in records if "host" in one} - {origin()["host"]})
 
 
-def find_any(wanted: str | None) -> LocalNode:
+def find_any(wanted: str | None, mesh_id: str | None = None) -> LocalNode:
     """Pick a node for a mesh-wide request: any local node if all are in one mesh, otherwise as in `find`."""
-    nodes = my_nodes() if wanted is None else []
-    return nodes[0] if are_one_mesh(nodes) else find(wanted)
+    nodes = my_nodes(mesh_id) if wanted is None else []
+    return nodes[0] if are_one_mesh(nodes) else find(wanted, mesh_id)
 
 
-def my_nodes() -> list[LocalNode]:
-    """Return the nodes that commands and scripts use by default: the saved mesh's if any runs, and otherwise all."""
+def my_nodes(mesh_id: str | None = None) -> list[LocalNode]:
+    """Return the local nodes of a mesh. By default, those of the saved mesh if any runs, and otherwise all."""
     nodes = running()
+    if mesh_id is not None:
+        return [node for node in nodes if node.mesh_id == mesh_id]
     saved = load_saved_mesh() if len(nodes) > 1 else None
     return [node for node in nodes if saved is not None and node.mesh_id == saved.mesh_id] or nodes
 
@@ -193,8 +195,18 @@ def are_one_mesh(nodes: list[LocalNode]) -> bool:
 
 
 def cluster_file() -> Path:
-    """Return the path of the local cluster's record. If another host has taken the usual one, this host has its own."""
-    usual = _runtime_path() / "cluster.json"
+    """Return the path of the local cluster's record. Earlier releases may have left several; a running one wins."""
+
+    def rank(path: Path) -> tuple[bool, bool]:
+        nodes = (read_private(path) or {}).get("nodes", ())
+        return any(map(is_running_here, nodes)), bool(nodes)
+
+    return max(map(cluster_file_in, runtime_paths()), key=rank)
+
+
+def cluster_file_in(directory: Path) -> Path:
+    """Return the record's path in a runtime directory. If another host has taken the usual one, this has its own."""
+    usual = directory / "cluster.json"
     own = usual.parent / f"cluster-on-{origin()['host']}" / usual.name
     nodes = {path: (read_private(path) or {}).get("nodes", ()) for path in (usual, own)}
     is_taken = any("host" in node and not is_from_this_host(node) for node in nodes[usual])
@@ -203,10 +215,7 @@ def cluster_file() -> Path:
 
 def cluster_record() -> dict[str, Any]:
     """Return what `meshnode cluster up` has recorded, which may be nothing. It creates no directory."""
-    try:
-        return read_private(cluster_file()) or {}
-    except ConfigError:  # this user has no home directory
-        return {}
+    return read_private(cluster_file()) or {}
 
 
 def cluster_node_names() -> list[str]:
@@ -217,34 +226,6 @@ def cluster_node_names() -> list[str]:
 def has_cluster() -> bool:
     """Return whether a local cluster is up, even if its nodes have died."""
     return bool(cluster_node_names())
-
-
-def _runtime_path() -> Path:
-    given = os.environ.get("MESHNODE_RUNTIME_DIR")
-    xdg = os.environ.get("XDG_RUNTIME_DIR")
-    if given:
-        return Path(given)
-    return Path(xdg) / "meshnode" if xdg and os.access(xdg, os.W_OK) else cache_dir() / "run"
-
-
-def runtime_dir() -> Path:
-    """Return the runtime directory, creating it if needed. Raises ConfigError if it cannot be made private."""
-    path = _runtime_path()
-    try:
-        path.mkdir(mode=0o700, parents=True, exist_ok=True)
-        found = path.stat()
-        if found.st_uid == os.getuid() and stat.S_IMODE(found.st_mode) & 0o077:
-            path.chmod(0o700)
-    except OSError as error:
-        raise ConfigError(f"{path}: {error.strerror}; set MESHNODE_RUNTIME_DIR to another directory") from None
-    if found.st_uid != os.getuid():
-        raise ConfigError(f"{path} belongs to another user; set a directory that you own in MESHNODE_RUNTIME_DIR")
-    return path
-
-
-def cache_dir() -> Path:
-    """Return the directory for logs of detached nodes, which may not exist yet. Raises ConfigError."""
-    return Path(os.environ.get("XDG_CACHE_HOME") or home() / ".cache") / "meshnode"
 
 
 def write_private(path: Path, value: Mapping[str, Any]) -> None:
@@ -308,6 +289,11 @@ def _process_start_by_ps(pid: int) -> str | None:
         return "unknown"
     state, _, started = listed.stdout.strip().partition(" ")
     return None if state.startswith("Z") else started.strip() or "unknown"
+
+
+def _entries() -> list[Path]:
+    folders = dict.fromkeys([_nodes_dir(), *(path / "nodes" for path in runtime_paths())])
+    return [entry for folder in folders if os.access(folder, os.R_OK) for entry in sorted(folder.glob("*.json"))]
 
 
 def _nodes_dir() -> Path:

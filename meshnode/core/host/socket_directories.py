@@ -12,7 +12,8 @@ import shutil
 import tempfile
 from pathlib import Path
 
-from meshnode.core.host.node_registry import process_start, read_private, runtime_dir, write_private
+from meshnode.core.host.node_registry import process_start, read_private, write_private
+from meshnode.core.host.runtime_directory import runtime_dir
 from meshnode.core.host.system_info import pid_scope
 from meshnode.errors import ConfigError
 

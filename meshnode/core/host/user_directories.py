@@ -1,4 +1,4 @@
-"""The current user's home and state directories."""
+"""The current user's home, state and cache directories."""
 
 from __future__ import annotations
 
@@ -29,3 +29,8 @@ def state_dir() -> Path:
     """Return the directory for persistent per-user state, which may not exist yet. Raises ConfigError."""
     given = os.environ.get("XDG_STATE_HOME")
     return (Path(given) if given else home() / ".local" / "state") / "meshnode"
+
+
+def cache_dir() -> Path:
+    """Return the directory for logs of detached nodes, which may not exist yet. Raises ConfigError."""
+    return Path(os.environ.get("XDG_CACHE_HOME") or home() / ".cache") / "meshnode"

@@ -47,7 +47,7 @@ class Proxying:
         self._numbers = itertools.count()
         app = App()
         app.program(PROGRAM)(lambda: self._serve)
-        node = {"port": 0, "http": False, "gossip_profile": "local", "worker_threads": 64}
+        node = {"seeds": (), "port": 0, "http": False, "gossip_profile": "local", "worker_threads": 64}
         self._node = meshnode.BlockingMesh(Config(name="node", **node), app)
         self._client = meshnode.connect(self._node._node.ready["gossip"], app=app, name="client")
         while not any(member.slots for member in self._client.members()):

@@ -15,8 +15,9 @@ import msgspec
 
 from meshnode.core.config.node import Config
 from meshnode.core.host.inherited_settings import MESH_WIDE_SETTINGS
-from meshnode.core.host.join_settings import settings_for_my_mesh
+from meshnode.core.host.join_settings import settings_for_my_mesh, settings_for_variable
 from meshnode.core.host.local_cluster import cluster_apart_from, runs_apart
+from meshnode.core.host.seeds_variable import SEEDS_VARIABLE, seeds_from_environment
 from meshnode.core.logs import get_logger
 from meshnode.core.run_warnings import RunWarnings, active_warnings
 from meshnode.core.runtime.event_loop import new_loop
@@ -38,6 +39,7 @@ from meshnode.models.node_services import NodeServices
 from meshnode.node import Node
 from meshnode.node.blocking.demos import BlockingDemos
 from meshnode.node.blocking.events import BlockingEvents
+from meshnode.node.blocking.host_settings import without_host_settings
 from meshnode.node.blocking.join_progress import report_join_progress
 from meshnode.node.core.live_topics import BlockingLiveTopics
 from meshnode.node.core.telemetry import BlockingTelemetry
@@ -49,7 +51,13 @@ from meshnode.programs.import_guard import refuse_while_loading
 from meshnode.runs import StoredRun
 from meshnode.server.loopback_gateway import loopback_gateway
 from meshnode.server.mesh_runs import MeshRuns
-from meshnode.state.blocking_api import BlockingHold, BlockingHolderSession, BlockingSession, BlockingVariables
+from meshnode.state.blocking_api import (
+    BlockingHold,
+    BlockingHolderSession,
+    BlockingSession,
+    BlockingVariables,
+    ThreadHolds,
+)
 from meshnode.state.replication.messages import LocateLeader
 from meshnode.storage.remote import RemoteRuns
 from meshnode.storage.runs import LAST, Run
@@ -89,8 +97,10 @@ class BlockingMesh:
 
     def __init__(self, config: Config, app: App | None = None) -> None:
         require_real_threads()
+        self._must_warn_of_private_hold = False
         self._warned_of_model = False
         self._warned_of_version: set[str] = set()
+        self._thread_holds = ThreadHolds()
         self._link: Link | None = None
         self._shared_cache: SharedCache | None = None
         self._gateway: HttpServer | None = None
@@ -225,7 +235,13 @@ class BlockingMesh:
 
         Blocking code cannot be canceled, so the block must read `session.alive`.
         """
-        return BlockingHold(self._run, self._node.hold(name, ttl_s=ttl_s, timeout_s=timeout_s))
+        if self._must_warn_of_private_hold and len(self.members()) == 1:
+            self._must_warn_of_private_hold = False
+            log.warning(
+                f"connect() has joined no mesh, so other processes can hold {name!r} too; give it a seed, set "
+                f"{SEEDS_VARIABLE}, or run `meshnode up`; if a private mesh is intended, pass seeds=()"
+            )
+        return BlockingHold(self._run, self._node.hold(name, ttl_s=ttl_s, timeout_s=timeout_s), self._thread_holds)
 
     def slots(self) -> int:
         """Return how many programs the mesh can run concurrently: a good thread count for `dspy.Evaluate`.
@@ -432,6 +448,8 @@ class BlockingMesh:
             if self._shared_cache is not None:
                 self._shared_cache.close()
             try:
+                for hold in self._thread_holds.entered:  # the node would wait for a block that waits for this call
+                    self._run(call_now(hold.abandon))
                 self._run(self._leave())
             finally:
                 self._loop.close(self._leave())
@@ -478,9 +496,9 @@ def connect(*seeds: str, app: App | str | None = None, **settings: Any) -> Block
     seeds: gossip addresses (HOST:PORT). app: an App or its location ("app:app"); its programs run locally if no node
     has them. settings: `Config` fields. Inside a job, no seeds are needed, and hosts run the app from its files.
 
-    Without seeds, it joins this machine's mesh: the one saved by `meshnode up` or `meshnode join`, or else that of the
-    running nodes, such as a local cluster. If there is none, or with `seeds=()` or a `key_file`, `data_dir` or `role`
-    of its own, this process is a mesh by itself.
+    Without seeds, it uses those in MESHNODE_SEEDS. Without these too, it joins this machine's mesh: the one saved by
+    `meshnode up` or `meshnode join`, or else that of the running nodes, such as a local cluster. If there is none, or
+    if it has a `key_file`, `data_dir` or `role` of its own, this process is a mesh by itself, as with `seeds=()`.
 
     Raises JoinError if no seed responds within `join_timeout_s`, and ConfigError if gevent has patched threads.
     """
@@ -488,11 +506,28 @@ def connect(*seeds: str, app: App | str | None = None, **settings: Any) -> Block
     if app is not None:
         check_app(app)
         app = load_app(app) if isinstance(app, str) else app
-    if seeds or "seeds" in settings:
-        settings["seeds"] = seeds or settings["seeds"]
-    elif not is_in_job():  # a job's variables name its mesh
-        settings = {"seeds": (), **_my_mesh_settings(settings), **settings}
-    return BlockingMesh(Config(**{"port": 0, "role": "client", "http": False, **settings}), app)
+    if seeds:
+        settings["seeds"] = seeds
+    if "seeds" in settings or is_in_job():  # a job's variables name its mesh
+        return BlockingMesh(_client_config(settings), app)
+    if seeds_from_environment():
+        return BlockingMesh(_config_from_environment(settings), app)
+    config = _client_config({"seeds": (), **_my_mesh_settings(settings), **settings})
+    mesh = BlockingMesh(config, app)
+    is_founder = config.port != 0 or config.role == "node"  # it expects others to join
+    if not config.seeds and not is_founder:
+        mesh._must_warn_of_private_hold = True
+    return mesh
+
+
+def _client_config(settings: Mapping[str, Any]) -> Config:
+    return Config(**{"port": 0, "role": "client", "http": False, **settings})
+
+
+def _config_from_environment(given: Mapping[str, Any]) -> Config:
+    """Configure a member of the mesh of MESHNODE_SEEDS. The other variables may describe this host's node."""
+    config = _client_config({**settings_for_variable(seeds_from_environment(), log.warning), **given})
+    return config if config.role == "node" else without_host_settings(config, given)
 
 
 def _my_mesh_settings(given: Mapping[str, Any]) -> dict[str, Any]:

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from meshnode.core.host.node_registry import runtime_dir
+from meshnode.core.host.runtime_directory import runtime_dir
 from meshnode.core.host.socket_directories import require_socket_directory
 from meshnode.errors import ConfigError
 from meshnode.gateway.api_key import SharedKey
