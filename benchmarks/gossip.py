@@ -1,7 +1,9 @@
-"""Real memberships over UDP on this machine, all in one process: join storm, cost of idling, time to notice a death.
+"""Real memberships over UDP on this machine, all in one process: join storm, idling, events, and a death.
 
-`python -m benchmarks.gossip [NODES]` (50 by default; takes about a minute). What 1000 nodes do is simulated:
+`python -m benchmarks.gossip [NODES]` (50 by default; takes about three minutes). What 1000 nodes do is simulated:
 `python -m tests.simulation.membership_report`.
+
+For events, one member sends as many as keep its queue at QUEUED_EVENTS, for EVENTS_S seconds.
 """
 
 from __future__ import annotations
@@ -19,6 +21,27 @@ from tests.meshnode.cluster.membership.mesh import Mesh
 from tests.support.waiting import until
 
 SETTLE_S, IDLE_S = 35, 20
+EVENTS_S = 30
+QUEUED_EVENTS = 20
+PAYLOAD_BYTES = (16, 128, 512)
+
+
+async def measure_events(mesh: Mesh, size: int) -> None:
+    name = f"event-{size}"
+    received: list[bytes] = []
+    for peer in mesh.peers:
+        peer.membership.events.on_event(name, lambda _, payload: received.append(payload))
+    sender = mesh.peers[0].membership
+    sent = 0
+    began = time.monotonic()
+    while time.monotonic() - began < EVENTS_S:
+        while sender.statistics()["queued_events"] < QUEUED_EVENTS:
+            sender.events.send(name, bytes(size))
+            sent += 1
+        await asyncio.sleep(0.01)
+    await until(lambda: not any(peer.membership.statistics()["queued_events"] for peer in mesh.peers), within_s=300)
+    rate = sent / (time.monotonic() - began)
+    print(f"events of {size} bytes: {rate:.0f}/s, {len(received) / sent / len(mesh.peers):.2%} delivered")
 
 
 async def measure(count: int) -> None:
@@ -40,6 +63,8 @@ async def measure(count: int) -> None:
             f"idle, per node: {sent / seconds / count:.1f} datagrams/s, {size / seconds / count:.0f} B/s, "
             f"{100 * used / seconds / count:.3f} % of a core"
         )
+        for payload_bytes in PAYLOAD_BYTES:
+            await measure_events(mesh, payload_bytes)
         began = time.monotonic()
         await mesh.kill(mesh.peers[-1])
         others = mesh.peers[:-1]

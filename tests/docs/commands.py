@@ -35,11 +35,15 @@ mesh takes the first of these that applies, and `meshnode.connect()` finds the s
 |---|---|
 | `--node NAME`, `--node HOST:HTTPPORT` or `--node URL` | that node's HTTP API |
 | `--seed HOST:PORT` | a temporary client, which joins through that member and leaves when the command ends |
+| the variable `MESHNODE_SEEDS` | a node of that mesh on this machine, or else a temporary client |
 | a node of the saved mesh on this machine | its HTTP API |
 | other nodes on this machine, such as a local cluster | their HTTP API, if they are all in one mesh |
 | the saved mesh, whose node is stopped | a temporary client |
 
 - Whatever passes over a running local cluster prints a warning, unless you chose that with a flag or with `seeds`.
+- `MESHNODE_SEEDS` works like `--seed`, with the key in `MESHNODE_KEY_FILE`. If no seed responds, that is an error.
+  Variables that describe a host's node, such as `MESHNODE_DATA_DIR`, are ignored.
+  `health` needs a local node or `--on`. `--no-mesh` and `seeds=()` override the variable.
 - `connect()`, and `eval`, `run` or `optimize` with `--app`, also work without a mesh. They stay with a saved mesh that
   has other members, even if its node is stopped and a cluster runs. Rather than fail to choose or join one of the other
   meshes, they warn and run alone, as `connect()` also does if it has its own port, models or gossip settings.
