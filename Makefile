@@ -113,6 +113,7 @@ SEEDED += tests/simulation/replication/test_slow.py
 SEEDED += tests/simulation/replication/test_silent_hosts.py
 SEEDED += tests/simulation/replication/test_leases.py
 SEEDED += tests/simulation/test_bystanders.py
+SEEDED += tests/simulation/test_long_cuts.py
 SEEDED += tests/simulation/test_mass_failure.py
 SEEDED += tests/simulation/live/test_protocol.py
 SEEDED += tests/simulation/controllers/test_week.py

@@ -44,11 +44,13 @@ settings.load_profile("meshnode")
 # Ignore the developer's configuration file. Subprocesses inherit this.
 os.environ["MESHNODE_CONFIG_FILE"] = ""
 
-# Hide the developer's saved mesh. MESHNODE_MESH_DIR would do that too, but nodes of earlier releases reject it.
+# Hide the developer's saved mesh and cluster, and the nodes of other pytest workers, which `connect()` would join.
+# MESHNODE_MESH_DIR would do that too, but nodes of earlier releases reject it.
 _state_dir = tempfile.TemporaryDirectory(prefix="mn-", ignore_cleanup_errors=True)
 os.environ["XDG_STATE_HOME"] = _state_dir.name
 os.environ.pop("MESHNODE_MESH_DIR", None)
-# Also hide the developer's local cluster and the nodes of other pytest workers, which `connect()` would join.
+os.environ.pop("MESHNODE_SEEDS", None)
+# Earlier releases register their nodes here.
 os.environ["XDG_RUNTIME_DIR"] = _state_dir.name
 
 # Put stored runs and the socket directories of killed nodes in a temporary directory that is removed at exit. pytest's

@@ -84,6 +84,18 @@ async def test_a_request_fails_with_the_reason_why_its_tunnel_did(zeromq: Mesh) 
         await a["inference"].request("b", "echo", b"")
 
 
+async def test_a_silent_tunnel_is_not_blamed_on_its_local_address(zeromq):
+    class SilentRelay(EveryPeerTunneled):
+        async def dial(self, *_):
+            await asyncio.Future()
+
+    timing = structs.replace(FAST, connect_s=0.1, handshake_s=0.1)
+    a = await zeromq.open("a", tunnels=SilentRelay(lambda: a), timing=timing)
+    await zeromq.open("b")
+    with pytest.raises(Unreachable, match="no connection through the relay"):
+        await a["inference"].request("b", "echo", b"")
+
+
 async def test_only_a_persistent_connection_stays_open_while_idle(zeromq: Mesh) -> None:
     class KeepsRelay(EveryPeerTunneled):
         def is_persistent(self, peer: str) -> bool:

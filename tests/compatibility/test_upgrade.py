@@ -25,6 +25,7 @@ class Mesh:
         self.folder = folder
         self.code = {"today": ROOT, **{release: code_of(release) for release in RELEASES}}
         self.processes = {}
+        self.variables = {}
 
     def run(self, code, *command, **options):
         environment = {
@@ -34,6 +35,7 @@ class Mesh:
             # Another test may have left chunks in pytest's store, which lock out the releases before 0.5.0.
             "MESHNODE_RUNS": f"sqlite:///{self.folder}/runs.db",
             "MESHNODE_GOSSIP_PROFILE": "local",
+            **self.variables,
         }
         return subprocess.Popen([sys.executable, *command], env=environment, cwd=self.folder, **options)
 

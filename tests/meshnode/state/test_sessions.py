@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
+from unittest.mock import patch
 
 import pytest
 
@@ -12,7 +14,7 @@ from meshnode.node.blocking.client import BlockingMesh
 from meshnode.state import sessions
 from meshnode.state.sessions import key_of
 from tests.meshnode.nodes import Nodes
-from tests.support.waiting import until
+from tests.support.waiting import until, wait_until
 
 
 async def test_session_variables_are_removed_on_all_nodes(nodes: Nodes) -> None:
@@ -231,3 +233,57 @@ async def test_entering_a_blocking_hold_again_is_rejected_and_keeps_the_holder(n
                 pass
 
     await asyncio.to_thread(work)
+
+
+async def test_closing_a_mesh_lets_another_threads_block_clean_up(nodes):
+    founder = await nodes.start("n1")
+    await founder.variables.register("cursor", int, 0)
+    mesh = await asyncio.to_thread(meshnode.connect, founder.ready["gossip"], leave_timeout_s=60)
+    tokens = []
+
+    def work():
+        with mesh.hold("scheduler") as session:
+            tokens.append(session.token)
+            session.wait_ended()
+            session.variables.set("cursor", 7)
+
+    worker = asyncio.create_task(asyncio.to_thread(work))
+    await until(lambda: tokens, "a holder")
+    closing = asyncio.create_task(asyncio.to_thread(mesh.close))
+    async with founder.hold("scheduler"):
+        assert founder.variables.peek("cursor") == 7
+    await asyncio.gather(worker, closing)
+
+
+def test_closing_a_mesh_does_not_wait_for_the_callers_own_block(caplog):
+    mesh = meshnode.connect(seeds=())
+    with pytest.raises(meshnode.Closed), mesh.hold("scheduler"):
+        mesh.close()
+    assert "still running" not in caplog.text
+
+
+@pytest.mark.parametrize("call", [0, 1], ids=["entry", "exit"])
+@pytest.mark.parametrize("has_run", [False, True])
+@pytest.mark.parametrize("block", [lambda mesh: mesh.session(), lambda mesh: mesh.hold("a")], ids=["session", "hold"])
+def test_ctrl_c_around_a_blocking_call_ends_the_session(block, has_run, call):
+    with meshnode.connect(seeds=()) as mesh:
+        run = mesh._run
+        calls = itertools.count()
+
+        def interrupted(work):
+            if next(calls) != call:
+                return run(work)
+            if has_run:
+                run(work)
+            work.close()
+            raise KeyboardInterrupt
+
+        with patch.object(mesh, "_run", interrupted), pytest.raises(KeyboardInterrupt), block(mesh):
+            pass
+        wait_until(lambda: not len(mesh._node.mesh.state.machine.sessions), "the release")
+
+
+@pytest.mark.parametrize(("settings", "warnings"), [({}, 1), ({"seeds": ()}, 0), ({"role": "node"}, 0)])
+def test_hold_warns_once_in_a_private_mesh_that_nobody_asked_for(settings, warnings, caplog):
+    with meshnode.connect(**settings) as mesh, mesh.hold("one"), mesh.hold("two"):
+        assert caplog.text.count("has joined no mesh") == warnings

@@ -170,10 +170,8 @@ def test_a_malformed_address_is_refused(address: str) -> None:
 def test_the_directory_is_the_users_own_by_default(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("MESHNODE_RUNTIME_DIR")
     monkeypatch.setenv("XDG_RUNTIME_DIR", str(tmp_path))
-    assert node_registry.runtime_dir() == tmp_path / "meshnode"
-    monkeypatch.delenv("XDG_RUNTIME_DIR")
-    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
-    assert node_registry.runtime_dir() == tmp_path / "cache" / "meshnode" / "run"
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
+    assert node_registry.runtime_dir() == tmp_path / "state" / "meshnode" / "run"
 
 
 def test_a_node_takes_its_token_from_a_file_and_refuses_one_that_could_be_guessed(tmp_path: Path) -> None:

@@ -1,0 +1,83 @@
+"""Commands and `connect()` use the mesh that MESHNODE_SEEDS names."""
+
+import asyncio
+import os
+
+import pytest
+
+from meshnode import Config, ConfigError, JoinError, MeshTimeout, connect
+from meshnode.cli.connection.mesh_connection import MeshConnection
+from meshnode.core.host.node_registry import registered
+from meshnode.core.host.seeds_variable import seeds_from_environment
+from tests.support.ports import free_base
+
+
+@pytest.fixture
+async def server(nodes):
+    nodes.gossip_profile = "lan"
+    return await nodes.start("server")
+
+
+async def test_a_script_with_a_nodes_variables_joins_as_a_client(server, tmp_path, monkeypatch):
+    variables = {"SEEDS": server.ready["gossip"], "BOOTSTRAP_EXPECT": 3, "NAME": "server"}
+    variables |= {"DATA_DIR": tmp_path / "data", "ACCEPT_APPS": tmp_path / "data" / "apps"}
+    for name, value in variables.items():
+        monkeypatch.setenv(f"MESHNODE_{name}", str(value))
+
+    def try_to_hold():
+        with connect() as mesh, mesh.hold("nightly", timeout_s=0):
+            pass
+
+    async with server.hold("nightly"):
+        with pytest.raises(MeshTimeout, match="server holds it"):
+            await asyncio.to_thread(try_to_hold)
+    assert not (tmp_path / "data").exists()
+
+
+def test_a_silent_seed_is_an_error_unless_it_is_overridden(monkeypatch):
+    monkeypatch.setenv("MESHNODE_SEEDS", f"127.0.0.1:{free_base()}")
+    with pytest.raises(JoinError):
+        connect(join_timeout_s=0.2)
+    with connect(seeds=()) as mesh:
+        assert len(mesh.members()) == 1
+    assert MeshConnection(no_mesh=True).optional_mesh_config(use_local_nodes=True).seeds == ()
+    assert MeshConnection(seeds=("127.0.0.1:2",)).client_config().seeds == ("127.0.0.1:2",)
+
+
+async def test_a_command_passes_over_another_local_mesh_with_a_warning(server, node, meshnode):
+    await server.variables.register("place", str, "remote")
+    read = await meshnode.run("vars", "get", "place", MESHNODE_SEEDS=server.ready["gossip"])
+    assert "remote" in read.out
+    assert read.err.count("not this machine's") == 1
+    for command in ("health", "leave"):
+        refused = await meshnode.run(command, MESHNODE_SEEDS=server.ready["gossip"])
+        assert refused.code == 1
+        assert "is running here" in refused.error
+
+
+@pytest.mark.parametrize("seed", ["founder.invalid:7700", "localhost:2"])
+def test_a_local_node_of_that_mesh_serves_the_command(seed, tmp_path, monkeypatch):
+    monkeypatch.setenv("MESHNODE_RUNTIME_DIR", str(tmp_path))
+    monkeypatch.setenv("MESHNODE_SEEDS", seed)
+
+    def ready(name, **more):
+        return {"name": name, "node_id": name, "mesh_id": name, "pid": os.getpid(), "http": "127.0.0.1:1", **more}
+
+    member = ready("member", gossip="127.0.0.1:2", seeds=["founder.invalid:7700"])
+    with registered(ready("another"), "token"), registered(member, "token"):
+        assert MeshConnection().any_node().name == MeshConnection().own_node().name == "member"
+        assert MeshConnection("another").any_node().name == "another"
+
+
+@pytest.mark.parametrize("text", ["a:1", '"a:1, b:2,"\r', " , "])
+@pytest.mark.parametrize("variable", ["MESHNODE_SEEDS", "MESHNODE_SEEDS_FILE"])
+def test_the_variable_is_read_as_a_node_reads_it(variable, text, tmp_path, monkeypatch):
+    (tmp_path / "seeds").write_text(text)
+    monkeypatch.setenv(variable, str(tmp_path / "seeds") if variable.endswith("FILE") else text)
+    assert seeds_from_environment() == Config().seeds
+
+
+def test_a_malformed_seed_is_blamed_on_the_variable(monkeypatch):
+    monkeypatch.setenv("MESHNODE_SEEDS", "host-a")
+    with pytest.raises(ConfigError, match="MESHNODE_SEEDS: 'host-a' is not HOST:PORT"):
+        connect()

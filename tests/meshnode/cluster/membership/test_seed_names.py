@@ -1,0 +1,80 @@
+"""One name for several servers gives one mesh. Loopback addresses stand for their hosts."""
+
+import asyncio
+import random
+import sys
+
+import pytest
+
+from meshnode.cluster.membership import seed_outcomes
+from meshnode.cluster.membership.udp_transport import UdpTransport
+from meshnode.errors import JoinError
+from tests.meshnode.cluster.membership.mesh import Mesh
+from tests.support.ports import free_base
+from tests.support.waiting import until
+
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs several loopback addresses")
+
+HOSTS = ("127.0.0.9", "127.0.0.10", "127.0.0.11")
+
+
+class Site:
+    """Servers whose seed resolves to `hosts`, in another order each time."""
+
+    def __init__(self, mesh):
+        self.mesh = mesh
+        self.port = free_base()
+        self.seed = f"mesh.test:{self.port}"
+        self.hosts = HOSTS
+        self.lookups = 0
+
+    def resolve(self):
+        self.lookups += 1
+        return [(host, self.port) for host in random.sample(self.hosts, len(self.hosts))]
+
+    async def founds(self, host, timeout_s=60, expect=None):
+        peer = await self.mesh.start(host, host=host, port=self.port, join=False)
+        return await peer.membership.join([self.seed], timeout_s, expect=expect)
+
+
+@pytest.fixture
+async def site(monkeypatch):
+    usual = UdpTransport.resolve
+
+    async def resolve(transport, address):
+        return site.resolve() if address == site.seed else await usual(transport, address)
+
+    monkeypatch.setattr(UdpTransport, "resolve", resolve)
+    monkeypatch.setattr(seed_outcomes, "is_local_address", lambda _: False)
+    async with Mesh() as mesh:
+        site = Site(mesh)
+        yield site
+
+
+async def test_the_lowest_address_founds_the_mesh(site):
+    assert await asyncio.gather(*map(site.founds, HOSTS)) == [True, False, False]
+    await until(site.mesh.converged)
+
+
+async def test_expected_servers_wait_for_the_name_to_grow(site):
+    site.hosts = HOSTS[:1]
+    first = asyncio.create_task(site.founds(HOSTS[0], expect=3))
+    await until(lambda: site.lookups > 1 or first.done(), "a second lookup")
+    site.hosts = HOSTS
+    assert sum(await asyncio.gather(first, *(site.founds(host, expect=3) for host in HOSTS[1:]))) == 1
+    await until(site.mesh.converged)
+
+
+async def test_the_lowest_address_joins_an_existing_mesh(site):
+    await site.mesh.start("earlier", host=HOSTS[2], port=site.port)
+    assert not await site.founds(HOSTS[0])
+
+
+async def test_the_error_names_the_missing_founder(site):
+    with pytest.raises(JoinError, match=f"only the first seed, {HOSTS[0]}:{site.port}, founds"):
+        await site.founds(HOSTS[1], timeout_s=3)
+
+
+async def test_a_server_does_not_wait_for_its_own_other_addresses(site, monkeypatch):
+    monkeypatch.setattr(seed_outcomes, "is_local_address", lambda _: True)
+    assert await site.founds(HOSTS[1])
