@@ -161,6 +161,8 @@ class Hold:
             is_lost = True
         if self._session._has_lease:
             await uninterrupted(self._session.stop())
+        if is_lost and self._sessions.waiting.is_closed:
+            raise SessionEnded(f"{self._name} is no longer held, because this node is stopping; use another node")
         if is_lost:
             raise SessionEnded(f"{self._name} is no longer held, because its session has ended; hold it again")
 

@@ -41,7 +41,7 @@ mesh takes the first of these that applies, and `meshnode.connect()` finds the s
 | the saved mesh, whose node is stopped | a temporary client |
 
 - Whatever passes over a running local cluster prints a warning, unless you chose that with a flag or with `seeds`.
-- `MESHNODE_SEEDS` works like `--seed`, with the key in `MESHNODE_KEY_FILE`. If no seed responds, that is an error.
+- With `MESHNODE_SEEDS`, the key is in `MESHNODE_KEY_FILE`. If no seed responds, that is an error.
   Variables that describe a host's node, such as `MESHNODE_DATA_DIR`, are ignored.
   `health` needs a local node or `--on`. `--no-mesh` and `seeds=()` override the variable.
 - `connect()`, and `eval`, `run` or `optimize` with `--app`, also work without a mesh. They stay with a saved mesh that
@@ -61,6 +61,7 @@ mesh takes the first of these that applies, and `meshnode.connect()` finds the s
 |---|---|
 | `eval`, `run`, `optimize` or `demos select`, without `--app` | on the hosts, with the app that they already have |
 | `eval`, `run` or `optimize` with `--app` | on this machine alone |
+| the same with `--app` and `--seed` | on the hosts that have a program of that name, **with their version of it** |
 | the same with `--app` and `--detach` | on the hosts that accept apps, which get the current folder |
 | `demos select` with `--app` | on those hosts too, with or without `--detach` |
 | `submit` | on one host that accepts apps, which gets the script's folder |

@@ -177,7 +177,9 @@ def test_a_provider_brings_a_mesh_key_and_is_remembered_until_down(laptop):
     stand_in = laptop.record()["stand_in"]
     assert "OPENAI_API_KEY is not set" in laptop(f"{ONE_NODE} --provider openai", code=2).stderr
     vendor = {"OPENAI_API_KEY": "made-up-secret", "OPENAI_BASE_URL": f"http://127.0.0.1:{free_base()}/v1"}
-    assert "restarting" in laptop(f"{ONE_NODE} --provider openai", **vendor).stderr
+    notices = laptop(f"{ONE_NODE} --provider openai", **vendor).stderr
+    assert "restarting" in notices
+    assert "cluster.json, which only you can read" in notices
     assert process_start(stand_in["pid"]) is None
     assert "started 0 nodes" in laptop(ONE_NODE).stderr
     kill(*laptop.json("cluster status"))

@@ -49,6 +49,7 @@ class Flags:
 def up(count: int, flags: Flags) -> tuple[Setup, int]:
     """Start nodes until `count` are running. Returns their setup and the number started. Raises MeshError."""
     with locked_record() as record, ExitStack() as ports:
+        record.move_if_stopped()
         _choose_directory(record, flags.data_dir)
         alive = [name for name, node in record.nodes.items() if is_alive(node)]
         missing = [f"node-{number}" for number in range(1, count + 1) if f"node-{number}" not in alive]
@@ -71,6 +72,8 @@ def up(count: int, flags: Flags) -> tuple[Setup, int]:
 def _choose_directory(record: ClusterRecord, data_dir: Path | None) -> None:
     directory = data_dir or record.directory
     try:
+        if data_dir is None:
+            directory.parent.mkdir(mode=0o700, parents=True, exist_ok=True)  # it holds the logs
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
     except OSError as error:
         raise ConfigError(f"{directory}: {error.strerror}; choose a writable directory with --data-dir") from None
@@ -111,7 +114,7 @@ def _update_setup(record: ClusterRecord, flags: Flags, ports: ExitStack) -> Setu
         note = "" if before.key_file else "; they get a mesh key, so other members must join again"
         print_status(f"restarting the nodes with their data and the new setup{note}")
         stop(alive)
-    if setup.variables != before.variables and (setup.credentials or secrets_of(setup.variables)):
+    if setup.credentials or secrets_of(setup.variables):
         print_status(f"API keys are saved in {record.file}, which only you can read, until `meshnode cluster down`")
     record.setup = asdict(setup)
     return setup

@@ -40,12 +40,10 @@ class ClusterRecord:
     """
 
     def __init__(self) -> None:
+        self.file = cluster_file()
         self._load(cluster_record())
-        self._read_from = cluster_file()
-        is_running = any(map(is_running_here, self.nodes.values()))
-        self.file = self._read_from if is_running else cluster_file_in(runtime_dir())
-        self.file.parent.mkdir(mode=0o700, exist_ok=True)
-        self._logs = _logs_of(self.file)
+        if not self.nodes:
+            self.file = cluster_file_in(runtime_dir())
 
     @property
     def directory(self) -> Path:
@@ -59,16 +57,24 @@ class ClusterRecord:
 
     def files_of(self, name: str) -> tuple[Path, Path]:
         """Return a process's log and ready file."""
-        self._logs.mkdir(mode=0o700, parents=True, exist_ok=True)
-        return self._logs / f"{name}.log", self.file.with_name(f"{name}.ready")
+        logs = _logs_of(self.file)
+        logs.mkdir(mode=0o700, parents=True, exist_ok=True)
+        return logs / f"{name}.log", self.file.with_name(f"{name}.ready")
 
     def save(self) -> None:
         """Write the record."""
         content = {"setup": self.setup, "stand_in": self.stand_in, "kept": self.kept, "scratch": self.scratch}
+        self.file.parent.mkdir(mode=0o700, exist_ok=True)
         write_private(self.file, {"nodes": list(self.nodes.values()), **(content if self.processes else {})})
-        if self._read_from != self.file:
-            with contextlib.suppress(OSError):
-                self._read_from.unlink()
+
+    def move_if_stopped(self) -> None:
+        """Save the record in the runtime directory, unless it is an earlier release's whose nodes still run."""
+        former = self.file
+        if not any(map(is_running_here, self.nodes.values())):
+            self.file = cluster_file_in(runtime_dir())
+        self.save()
+        if self.file != former:
+            former.unlink(missing_ok=True)
 
     def check_unused(self) -> None:
         """Raise DirectoryInUse if any node runs on the data that `clear` deletes."""
@@ -83,7 +89,7 @@ class ClusterRecord:
 
     @property
     def _disposable(self) -> tuple[Path, Path]:
-        return Path(self.scratch), self._read_from.with_name("cluster-data")  # the latter is an earlier release's
+        return Path(self.scratch), self.file.with_name("cluster-data")  # the latter is an earlier release's
 
     def clear(self) -> None:
         """Forget the cluster, and delete the data that the user did not ask to keep. Raises DirectoryInUse."""

@@ -74,7 +74,8 @@ def doctor(
     """
     probed = list(dict.fromkeys([*addresses, *seeds]))
     connection = MeshConnection(node, tuple(probed))
-    if connection.follows_variable and connection.is_temporary:
+    is_mesh_elsewhere = connection.follows_variable and connection.is_temporary
+    if is_mesh_elsewhere:
         probed = list(connection.variable_seeds)
     for address in probed:
         split_address(address)
@@ -85,7 +86,7 @@ def doctor(
     checks = [
         *_check_host(),
         *chain.from_iterable(_map_concurrently(probe, probed)),
-        *_check_local_nodes(node, key_file),
+        *_check_local_nodes(node, None if is_mesh_elsewhere else key_file),  # they belong to another mesh
     ]
     if as_json:
         print_json({"ok": all(check.ok for check in checks), "checks": [check.to_json() for check in checks]})

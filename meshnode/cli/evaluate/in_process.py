@@ -59,8 +59,7 @@ class InProcessProgramClient(ProgramClient):
     def for_flags(cls, node: MeshConnection) -> InProcessProgramClient:
         """Return the client of an attached run. An app runs here, and uses the mesh's models and variables."""
         config = node.client_config() if node.app is None else node.optional_mesh_config(use_local_nodes=False)
-        has_seeds = bool(node.seeds) or node.follows_variable
-        runs_here = node.app is not None and not has_seeds and config.role == "client"
+        runs_here = node.app is not None and not node.seeds and config.role == "client"
         return cls(config, runs_here=runs_here)
 
     @classmethod

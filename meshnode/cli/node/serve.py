@@ -8,6 +8,7 @@ import signal
 import sys
 import threading
 import time
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -18,7 +19,7 @@ from meshnode.core.addresses import is_loopback, split_address
 from meshnode.core.host import file_descriptors
 from meshnode.core.host.directory_lock import refuse_if_in_use
 from meshnode.core.host.disk_reserve import room_bytes
-from meshnode.core.host.node_registry import registered, running
+from meshnode.core.host.node_registry import read_private, registered, running, write_private
 from meshnode.core.host.ready_file import clear_ready_file, write_ready_file
 from meshnode.core.host.safe_stdout import SafeTextStream
 from meshnode.core.logs import configure_logs, get_logger
@@ -144,9 +145,22 @@ def _schedule_forced_exit() -> None:
     threading.Thread(target=end, name="end", daemon=True).start()
 
 
+def _original_seeds(node: Node) -> list[str]:
+    """Return the seeds with which the node entered its mesh. It stays there even if later seeds belong to another."""
+    seeds = list(node.config.seeds)
+    if node.config.data_dir is None:
+        return seeds
+    path = node.config.data_dir / "seeds.json"
+    stored = read_private(path) or {}
+    if node.mesh_id not in stored:
+        with suppress(OSError):  # a client's directory may be read-only
+            write_private(path, {node.mesh_id: seeds})
+    return list(stored.get(node.mesh_id, seeds))
+
+
 async def _run(node: Node, registration: Path | None, *stops: asyncio.Event) -> None:
     shared_key_file = node.shared_key.file if node.shared_key else None
-    entry = {**node.ready, "variables_url": node.config.variables_url, "seeds": node.config.seeds}
+    entry = {**node.ready, "variables_url": node.config.variables_url, "seeds": _original_seeds(node)}
     with registered(entry, node.token, node.model_key, shared_key_file, path=registration):
         if node.config.ready_file is not None:
             write_ready_file(node.config.ready_file, node.ready)

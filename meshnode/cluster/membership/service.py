@@ -61,19 +61,27 @@ from meshnode.cluster.membership.rtt import RoundTrips
 from meshnode.cluster.membership.settings import LAN, Settings
 from meshnode.cluster.membership.swim import Swim
 from meshnode.cluster.membership.tcp_transport import TcpTransport
-from meshnode.cluster.membership.udp_transport import Dropped, Envelope, GossipTransport, PlainEnvelope, UdpTransport
+from meshnode.cluster.membership.udp_transport import (
+    Dropped,
+    Envelope,
+    GossipTransport,
+    PlainEnvelope,
+    UdpTransport,
+    address_of,
+)
 from meshnode.cluster.membership.user_events import Events
 from meshnode.core.addresses import is_loopback, is_virtual
 from meshnode.core.decode_errors import UNDECODABLE
 from meshnode.core.logs import get_logger
 from meshnode.core.runtime.driver import Driver
 from meshnode.core.runtime.ticks import Ticks
-from meshnode.errors import InvalidInput, JoinError, MeshError, TooLarge, Unreachable
+from meshnode.errors import ConfigError, InvalidInput, JoinError, MeshError, TooLarge, Unreachable
 from meshnode.mesh import Caller, ChannelName, Member, MemberChange, Request
 
 log = get_logger("meshnode.membership")
 
 _EXCHANGE_S = 10.0
+_RESOLVE_S = 2.0
 _PEERS_S = 5.0  # how long a returning node tries its seeds and stored peers before continuing alone
 _IN_FLIGHT_MAX = 64  # concurrent requests on the coordination channel
 
@@ -219,6 +227,13 @@ class Membership:
         if not (me := self.me).outbound_only:
             invitation = JoinRequest(b"", me.node_id, me.name, self.mesh_id or "", inviter=me.address)
             self._transport.send(address, self._seal_join(invitation))
+
+    async def invite_all(self, seed: str) -> None:
+        """Send an invitation to each address of a seed, if its name can be resolved promptly."""
+        with suppress(OSError, ConfigError):
+            async with asyncio.timeout(_RESOLVE_S):
+                for address in await self._transport.resolve(seed):
+                    self.invite(address_of(address))
 
     async def leave(self, timeout_s: float = 5.0) -> None:
         """Announce the leave and wait until it is acknowledged, fully gossiped or timed out."""

@@ -210,9 +210,12 @@ class AddressMonitor:
                 delay_s = POLL_S
                 continue
             if not self.gossip_problem:
+                advice = f"allow {self._dial_back.gossip} to and from {self.direct.address}"
+                if is_loopback(self.direct.host):
+                    advice = "this member listens on loopback only, and needs a relay unless you set bind to 0.0.0.0"
                 self.gossip_problem = (
                     f"members respond over their channels, but not to {self._dial_back.gossip} gossip, so events and "
-                    f"queries are lost; allow {self._dial_back.gossip} to and from {self.direct.address}"
+                    f"queries are lost; {advice}"
                 )
                 log.warning(self.gossip_problem)
             with suppress(OSError):
@@ -242,6 +245,8 @@ class AddressMonitor:
             await vacate(VACATE_S)  # relays forward to each other by gossip, so its members are cut off too
             if not self._relay.attached():
                 reason = f"{self._dial_back.gossip} gossip between {self.direct.address} and {endpoint} is blocked"
+                if is_loopback(self.direct.host):
+                    reason = self._silence(endpoint)
                 await self._become_outbound_only(endpoint, reason)
                 self._has_lost_gossip = True
         finally:

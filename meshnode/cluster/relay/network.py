@@ -158,11 +158,14 @@ class RelayNetwork:
             raise ConfigError("that member is outbound-only; use one that can be dialed as the seed")
         try:
             return await self._carrier.resolve(address)
-        except ConfigError:
+        except ConfigError as error:
             # The gossip socket is bound to loopback or to another address family, which is irrelevant with a relay.
             needs_no_socket = self._policy.outbound_only or self._membership.me.role == "client"
-            if not needs_no_socket or isinstance(self._envelope, PlainEnvelope):
+            if not needs_no_socket:
                 raise
+            if isinstance(self._envelope, PlainEnvelope):
+                advice = "give the mesh's key with --mesh-key or MESHNODE_KEY_FILE"
+                raise ConfigError(f"{advice}; if it has none: {error}") from None
         found = await asyncio.get_running_loop().getaddrinfo(*split_address(address), type=socket.SOCK_STREAM)
         self.skips_gossip_socket = True
         return list(dict.fromkeys(each[4] for each in found))

@@ -140,7 +140,7 @@ def settings_for_variable(seeds: Sequence[str], warn: Callable[[str], object]) -
 
 
 def local_member_of(seeds: Sequence[str], nodes: list[LocalNode]) -> LocalNode | None:
-    """Return a local node that was started with one of these seeds, or whose mesh has a member there."""
+    """Return a local node that entered its mesh through one of these seeds, or knows a member there."""
     for node in nodes:
         if not set(seeds).isdisjoint(node.seeds):
             return node

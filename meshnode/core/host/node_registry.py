@@ -52,6 +52,7 @@ class LocalNode(NamedTuple):
     model_key: the API key of its model gateway, or None if unknown.
     tls_fingerprint: the SHA-256 hash of a local node's TLS certificate.
     build: a local node's `installed_build` when it started. None for a node of an earlier release.
+    seeds: those with which a local node first entered its mesh.
     """
 
     http: str

@@ -39,7 +39,7 @@ from meshnode.models.node_services import NodeServices
 from meshnode.node import Node
 from meshnode.node.blocking.demos import BlockingDemos
 from meshnode.node.blocking.events import BlockingEvents
-from meshnode.node.blocking.host_settings import without_host_settings
+from meshnode.node.blocking.host_settings import is_in_use, without_host_settings
 from meshnode.node.blocking.join_progress import report_join_progress
 from meshnode.node.core.live_topics import BlockingLiveTopics
 from meshnode.node.core.telemetry import BlockingTelemetry
@@ -508,26 +508,28 @@ def connect(*seeds: str, app: App | str | None = None, **settings: Any) -> Block
         app = load_app(app) if isinstance(app, str) else app
     if seeds:
         settings["seeds"] = seeds
-    if "seeds" in settings or is_in_job():  # a job's variables name its mesh
-        return BlockingMesh(_client_config(settings), app)
-    if seeds_from_environment():
-        return BlockingMesh(_config_from_environment(settings), app)
-    config = _client_config({"seeds": (), **_my_mesh_settings(settings), **settings})
+    config = _client_config(settings)
     mesh = BlockingMesh(config, app)
     is_founder = config.port != 0 or config.role == "node"  # it expects others to join
-    if not config.seeds and not is_founder:
+    if not config.seeds and "seeds" not in settings and not is_founder:
         mesh._must_warn_of_private_hold = True
     return mesh
 
 
-def _client_config(settings: Mapping[str, Any]) -> Config:
-    return Config(**{"port": 0, "role": "client", "http": False, **settings})
-
-
-def _config_from_environment(given: Mapping[str, Any]) -> Config:
-    """Configure a member of the mesh of MESHNODE_SEEDS. The other variables may describe this host's node."""
-    config = _client_config({**settings_for_variable(seeds_from_environment(), log.warning), **given})
-    return config if config.role == "node" else without_host_settings(config, given)
+def _client_config(given: Mapping[str, Any]) -> Config:
+    """Find the mesh, and leave out the variables that describe this host's node, as in a container."""
+    variable_seeds = () if "seeds" in given else seeds_from_environment()
+    if "seeds" in given or is_in_job():  # a job's variables have all that it needs
+        found = {}
+    elif variable_seeds:
+        found = settings_for_variable(variable_seeds, log.warning)
+    else:
+        found = {"seeds": (), **_my_mesh_settings(given)}
+    config = Config(**{"port": 0, "role": "client", "http": False, **found, **given})
+    is_beside_node = config.data_dir is not None and is_in_use(config.data_dir)
+    if config.role == "client" and config.seeds and (variable_seeds or is_beside_node):
+        return without_host_settings(config, given)
+    return config
 
 
 def _my_mesh_settings(given: Mapping[str, Any]) -> dict[str, Any]:

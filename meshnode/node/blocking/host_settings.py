@@ -48,11 +48,18 @@ def _host_settings(config: Config) -> Iterator[str]:
             yield from ("models", "models_file", "model_urls", "providers")
 
 
-def _is_usable(data_dir: Path, certificate_file: Path | None) -> bool:
-    if seeds_from_environment() and not os.path.exists(certificate_file or data_dir / CERTIFICATE_FILE):
-        return False  # the node that these variables describe may be starting, and only a certificate needs its key
+def is_in_use(data_dir: Path) -> bool:
+    """Return whether a node is running on a data directory."""
     try:
         refuse_if_in_use(data_dir)
     except DirectoryInUse:
+        return True
+    return False
+
+
+def _is_usable(data_dir: Path, certificate_file: Path | None) -> bool:
+    if seeds_from_environment() and not os.path.exists(certificate_file or data_dir / CERTIFICATE_FILE):
+        return False  # the node that these variables describe may be starting, and only a certificate needs its key
+    if is_in_use(data_dir):
         return False
     return os.access(next(filter(os.path.exists, (data_dir, *data_dir.absolute().parents))), os.W_OK)

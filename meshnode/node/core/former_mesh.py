@@ -62,8 +62,8 @@ class FormerMesh:
         if config.key_file is not None and not config.insecure and config.role == "node":
             membership.on_other_mesh = self._on_other_mesh
             if membership.mesh_id is not None:
-                for seed in config.seeds:  # invite first, or a restarted founder would reject this node permanently
-                    membership.invite(seed)
+                # Invite first, or a restarted founder would reject this node permanently.
+                await asyncio.gather(*map(membership.invite_all, config.seeds))
             elif not config.seeds and config.port and not is_loopback(config.bind) and self.seed is None:
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout(LISTEN_S):

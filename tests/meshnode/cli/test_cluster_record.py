@@ -54,6 +54,7 @@ def test_an_earlier_releases_record_moves_once_its_nodes_have_stopped(login, tmp
     former = login / "meshnode" if place == "login" else tmp_path / ".cache/meshnode/run"
     data_dir = record_cluster(is_running=is_running, MESHNODE_RUNTIME_DIR=former)
     with locked_record() as record:
+        record.move_if_stopped()
         assert record.directory == data_dir.parent
     assert cluster_node_names() == ["node-1"]
     assert (former / "cluster.json").exists() == is_running

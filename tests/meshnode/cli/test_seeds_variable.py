@@ -7,6 +7,8 @@ import pytest
 
 from meshnode import Config, ConfigError, JoinError, MeshTimeout, connect
 from meshnode.cli.connection.mesh_connection import MeshConnection
+from meshnode.cli.evaluate.in_process import InProcessProgramClient
+from meshnode.cli.node.serve import _original_seeds
 from meshnode.core.host.node_registry import registered
 from meshnode.core.host.seeds_variable import seeds_from_environment
 from tests.support.ports import free_base
@@ -80,4 +82,30 @@ def test_the_variable_is_read_as_a_node_reads_it(variable, text, tmp_path, monke
 def test_a_malformed_seed_is_blamed_on_the_variable(monkeypatch):
     monkeypatch.setenv("MESHNODE_SEEDS", "host-a")
     with pytest.raises(ConfigError, match="MESHNODE_SEEDS: 'host-a' is not HOST:PORT"):
+        connect()
+
+
+async def test_later_seeds_do_not_identify_a_nodes_mesh(nodes, tmp_path):
+    founder = await nodes.start("founder", data_dir=tmp_path)
+    assert _original_seeds(founder) == []
+    founder.config = founder.config.model_copy(update={"seeds": ("another-mesh:7700",)})
+    assert _original_seeds(founder) == []
+
+
+async def test_a_script_leaves_a_running_nodes_data_directory_alone(nodes, tmp_path, monkeypatch):
+    founder = await nodes.start("founder", data_dir=tmp_path)
+    monkeypatch.setenv("MESHNODE_DATA_DIR", str(tmp_path))
+    mesh = await asyncio.to_thread(connect, founder.ready["gossip"])
+    await asyncio.to_thread(mesh.close)
+    assert mesh.me.node_id != founder.node_id
+
+
+def test_an_app_runs_here_instead_of_the_hosts_version(monkeypatch):
+    monkeypatch.setenv("MESHNODE_SEEDS", "127.0.0.1:2")
+    assert InProcessProgramClient.for_flags(MeshConnection(app="app:app"))._placement == {"distributed": False}
+
+
+def test_a_client_without_a_key_is_told_to_give_it(monkeypatch):
+    monkeypatch.setenv("MESHNODE_SEEDS", "192.0.2.1:7700")  # refused before anything is sent
+    with pytest.raises(JoinError, match="MESHNODE_KEY_FILE"):
         connect()

@@ -78,3 +78,12 @@ async def test_the_error_names_the_missing_founder(site):
 async def test_a_server_does_not_wait_for_its_own_other_addresses(site, monkeypatch):
     monkeypatch.setattr(seed_outcomes, "is_local_address", lambda _: True)
     assert await site.founds(HOSTS[1])
+
+
+async def test_a_returning_server_invites_every_address(site):
+    returning, *founders = [await site.mesh.start(host, host=host, port=site.port) for host in HOSTS]
+    inviters = []
+    for founder in founders:
+        founder.membership.on_other_mesh = lambda request, _: inviters.append(request.inviter)
+    await returning.membership.invite_all(site.seed)
+    await until(lambda: inviters == [returning.address] * 2, "both invitations")
