@@ -91,7 +91,7 @@ async def test_a_silent_tunnel_is_not_blamed_on_its_local_address(zeromq):
 
     a = await zeromq.open("a", tunnels=SilentRelay(lambda: a))
     # ZeroMQ keeps the longer timeout, so that the channel is the one to give up.
-    a["inference"].._timing = structs.replace(FAST, handshake_s=0.1)
+    a["inference"].peers._timing = structs.replace(FAST, handshake_s=0.1)
     await zeromq.open("b")
     with pytest.raises(Unreachable, match="no connection through the relay"):
         await a["inference"].request("b", "echo", b"")

@@ -61,7 +61,7 @@ mesh takes the first of these that applies, and `meshnode.connect()` finds the s
 |---|---|
 | `eval`, `run`, `optimize` or `demos select`, without `--app` | on the hosts, with the app that they already have |
 | `eval`, `run` or `optimize` with `--app` | on this machine alone |
-| the same with `--app` and `--seed` | on the hosts that have a program of that name, **with their version of it** |
+| the same with `--app` and `--seed` | on the hosts that have that program, with a warning if their version differs |
 | the same with `--app` and `--detach` | on the hosts that accept apps, which get the current folder |
 | `demos select` with `--app` | on those hosts too, with or without `--detach` |
 | `submit` | on one host that accepts apps, which gets the script's folder |

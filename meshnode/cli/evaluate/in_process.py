@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import cache
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 import click
 import msgspec
@@ -31,6 +31,7 @@ from meshnode.detached.shipment import Shipment, scan_shipment
 from meshnode.errors import AppError, MeshError
 from meshnode.evaluation.request import KIND as EVALUATION
 from meshnode.evaluation.results import EvaluationResult, Progress, row_with_its_run
+from meshnode.evaluation.scheduler.eligible_nodes import versions_of
 from meshnode.evaluation.table_export import plain
 from meshnode.evaluation.variant_race import RaceProgress
 from meshnode.jobs.named_paths import withheld_reason
@@ -41,6 +42,9 @@ from meshnode.optimization.results import OptimizationProgress, OptimizationResu
 from meshnode.programs.app import load_app
 from meshnode.recovery import Reason
 from meshnode.storage import default_url
+from meshnode.workers.deploy.version_check import warn_of_version_mismatch
+
+T = TypeVar("T")
 
 
 class InProcessProgramClient(ProgramClient):
@@ -103,7 +107,7 @@ class InProcessProgramClient(ProgramClient):
             )
 
         with with_resume_hint(lambda: run_id), progress_bar(program) as show:
-            result = run_on_temporary_node(self.config, work)
+            result = self._run(program, work)
         self._report_single_host()
         return result.summary()
 
@@ -128,9 +132,7 @@ class InProcessProgramClient(ProgramClient):
                         f"dropped {label} after {counted(progress.done[label], 'example')}; {progress.leader} leads"
                     )
 
-        results = run_on_temporary_node(
-            self.config, lambda node: node.race(program, examples, variants, on_progress=show, **options)
-        )
+        results = self._run(program, lambda node: node.race(program, examples, variants, on_progress=show, **options))
         return [(label, one.summary() | ({} if one.complete else {"dropped": True})) for label, one in results.items()]
 
     def optimize(
@@ -140,14 +142,14 @@ class InProcessProgramClient(ProgramClient):
         run_ids: list[str] = []
         options = {**self._placement, **options, "on_progress": show, "on_run": run_ids.append}
         with with_resume_hint(lambda: run_ids[0] if run_ids else None):
-            result = run_on_temporary_node(self.config, lambda node: node.optimize(program, examples, **options))
+            result = self._run(program, lambda node: node.optimize(program, examples, **options))
         self._report_single_host()
         return result
 
     def call(self, program: str, inputs: dict[str, Any], state: Any, timeout_s: float | None) -> Any:
         """Call `Node.programs.call`."""
         options = {**self._placement, "state": state, "timeout_s": timeout_s}
-        response = run_on_temporary_node(self.config, lambda node: node.programs.call(program, inputs, **options))
+        response = self._run(program, lambda node: node.programs.call(program, inputs, **options))
         return plain(response._asdict())
 
     def submit(self, program: str, examples: Examples, options: dict[str, Any]) -> dict[str, Any]:
@@ -185,6 +187,17 @@ class InProcessProgramClient(ProgramClient):
             except AppError as error:  # its packages may be installed only on the hosts
                 config, load_error = config.model_copy(update={"app": None}), error
         return run_on_temporary_node(config, submit)
+
+    def _run(self, program: str, work: Callable[[Node], Awaitable[T]]) -> T:
+        """Run `work` on a temporary node. Warns if hosts will run their version of the program instead of the app's."""
+
+        async def checked(node: Node) -> T:
+            if node.app is not None and not self._placement:
+                hosts = [member for member in node.members() if member.node_id != node.node_id]
+                warn_of_version_mismatch(node.app, program, versions_of(hosts, program))
+            return await work(node)
+
+        return run_on_temporary_node(self.config, checked)
 
     def _report_single_host(self) -> None:
         if self._leaves_hosts_idle:

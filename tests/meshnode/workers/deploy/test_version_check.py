@@ -62,5 +62,10 @@ def test_version_mismatch_warns_once(tmp_path: Path) -> None:
         assert use(here, node.seed) == (["100.0", "100.0"], 0)
         (here / "said.py").write_text("WORD = 'second'\n")
         assert use(here, node.seed) == (["100.0", "100.0"], 1)
+        (here / "data.csv").write_text("question,answer\nwhich,first\n")
+        arguments = f"eval say data.csv --metric exact --app the_app:app --seed {node.seed}"
+        command = [sys.executable, "-m", "meshnode", *arguments.split()]
+        done = subprocess.run(command, cwd=here, capture_output=True, text=True, check=False)
+        assert "runs from another version" in done.stderr
     finally:
         cluster.close()
