@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import shutil
+
 from tests.acceptance.test_joining import Machine
 from tests.acceptance.test_joining import machines as machines
 
@@ -25,3 +27,22 @@ def test_the_advice_after_a_forgotten_seed_leads_into_the_mesh(machines: list[Ma
     assert "box joined the mesh" in joined
     assert "tolerates 0 failures: while the only voter, server, is down" in joined
     assert "warning" not in joined
+
+
+def test_variables_name_the_mesh_and_its_key_as_the_flags_do(machines):
+    server, box, _ = machines
+    server(f"up {server.flags}")
+    box(f"up {box.flags}")
+    box.environment["MESHNODE_SEEDS"] = server.json("members")[0]["address"]
+    assert "warning: box has reached no other member" in box("up")
+
+    box("down --leave")
+    assert "--mesh-key" in box(f"up {box.flags}", code=2)
+    shutil.copy(next(server.home.rglob("mesh.key")), box.home / "copy.key")
+    box.environment["MESHNODE_KEY_FILE"] = "copy.key"
+    assert "box joined the mesh" in box(f"up {box.flags}")
+
+    notices = box("cluster up -n 1")
+    assert "MESHNODE_SEEDS is set, so a new cluster joins that mesh" in notices
+    assert "API keys" not in notices
+    assert server.alive() == ["box", "node-1", "server"]

@@ -18,7 +18,7 @@ from meshnode.cluster.security.keyfile import create_key_file
 from meshnode.core.host.detached_process import wait_until
 from meshnode.core.host.node_client import get_json
 from meshnode.core.host.node_registry import running
-from meshnode.core.text.redaction import secrets_of
+from meshnode.core.host.seeds_variable import SEEDS_VARIABLE, seeds_from_environment
 from meshnode.errors import ConfigError, MeshError
 from meshnode.testing.ports import reserve_ports
 from meshnode.testing.processes import is_alive, spawn_node, spawn_server, wait_ready
@@ -48,6 +48,11 @@ class Flags:
 
 def up(count: int, flags: Flags) -> tuple[Setup, int]:
     """Start nodes until `count` are running. Returns their setup and the number started. Raises MeshError."""
+    if seeds_from_environment():
+        print_warning(
+            f"{SEEDS_VARIABLE} is set, so a new cluster joins that mesh, and commands use it; for a separate cluster, "
+            "unset the variable"
+        )
     with locked_record() as record, ExitStack() as ports:
         record.move_if_stopped()
         _choose_directory(record, flags.data_dir)
@@ -114,7 +119,7 @@ def _update_setup(record: ClusterRecord, flags: Flags, ports: ExitStack) -> Setu
         note = "" if before.key_file else "; they get a mesh key, so other members must join again"
         print_status(f"restarting the nodes with their data and the new setup{note}")
         stop(alive)
-    if setup.credentials or secrets_of(setup.variables):
+    if setup.has_secrets:
         print_status(f"API keys are saved in {record.file}, which only you can read, until `meshnode cluster down`")
     record.setup = asdict(setup)
     return setup

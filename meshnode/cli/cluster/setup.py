@@ -14,6 +14,7 @@ from meshnode.cli.setup.environment import apply_saved_variables, setup_variable
 from meshnode.core.config.models import settings_of
 from meshnode.core.config.vendors import VENDORS
 from meshnode.core.host.local_cluster import stand_in_base
+from meshnode.core.text.redaction import secret_files_of, secrets_of
 from meshnode.errors import ConfigError
 
 KEY_FILE = "cluster.key"
@@ -33,6 +34,13 @@ class Setup:
     key_file: str | None = None
     credentials: dict[str, str] = field(default_factory=dict, repr=False)
     variables: dict[str, str] = field(default_factory=dict, repr=False, compare=False)
+
+    @property
+    def has_secrets(self) -> bool:
+        """Whether it holds a secret itself, and not merely the path of one."""
+        paths = secret_files_of(self.variables)
+        values = {name: value for name, value in self.variables.items() if value not in paths}
+        return bool(self.credentials or secrets_of(values))
 
     def with_flags(self, *, accept_apps: bool, providers: Sequence[str], stand_in_port: int | None) -> Setup:
         """Return the setup with these flags added. The stand-in and its vendor replace each other."""

@@ -30,6 +30,7 @@ from meshnode.cli.setup.settings import (
     SetupCommand,
     accept_apps_option,
     given_flags,
+    key_flag_from_environment,
     node_config,
     with_flags,
     with_joiner_port,
@@ -39,6 +40,7 @@ from meshnode.core.host.inherited_settings import MESH_WIDE_SETTINGS
 from meshnode.core.host.local_cluster import cluster_apart_from
 from meshnode.core.host.node_registry import LocalNode, has_cluster, running_elsewhere
 from meshnode.core.host.saved_mesh import SavedMesh, load_saved_mesh, mesh_directory
+from meshnode.core.host.seeds_variable import seeds_from_environment
 from meshnode.core.host.setup_advice import free_base_port
 from meshnode.core.host.user_directories import unix_user
 from meshnode.core.text.counts import counted
@@ -78,6 +80,9 @@ def up(client: bool, unset: tuple[str, ...], service: bool, foreground: bool, as
     and restarts it if one of them, a settings file or the installed meshnode has changed.
     """
     before, given = _load(), given_flags(flags) | ({"role": "client"} if client else {})
+    is_joining = "seeds" in given or bool(seeds_from_environment())
+    if is_joining:
+        given = key_flag_from_environment(before) | given
     launch = _Launch.checked(before, given, unset, service=service, foreground=foreground)
     node = None if foreground else serving_node(launch.saved)
     if node is not None:
@@ -86,13 +91,13 @@ def up(client: bool, unset: tuple[str, ...], service: bool, foreground: bool, as
             changes.append("the service")
         if not changes:
             launch.saved.save()  # a new flag may repeat a default
-            tolerance = _tolerance(node) if "seeds" in given and not as_json else None
+            tolerance = _tolerance(node) if is_joining and not as_json else None
             _report(node, "is already running", launch, as_json=as_json, tolerance=tolerance)
             return
     launch.check_service()
     if node is not None:
         print_status(f"restarting {node.name}; changed: {', '.join(changes)}")
-    _start(launch, before, as_json=as_json, is_joining="seeds" in given)
+    _start(launch, before, as_json=as_json, is_joining=is_joining)
 
 
 @click.command()
@@ -115,13 +120,14 @@ def restart(as_json: bool) -> None:
 def _start(launch: _Launch, before: SavedMesh | None, *, as_json: bool, is_joining: bool = False) -> None:
     """Replace the running node, if any. If the new one fails, the earlier setup stays saved, and runs again.
 
-    is_joining: whether the command names seeds.
+    is_joining: whether the command or its shell names seeds.
     """
     saved = launch.saved
     had_mesh = saved.mesh_id is not None
     is_new = not had_mesh and not launch.config.seeds
     if not saved.key_file.exists() and not (is_new and "key_file" not in saved.settings):
-        raise ConfigError(f"the mesh key {saved.key_file} is missing; get it with `meshnode join TOKEN`")
+        advice = "give a copy with --mesh-key, or get it with `meshnode join TOKEN`"
+        raise ConfigError(f"the mesh key {saved.key_file} is missing; {advice}")
     was_running = launch.stop_running_node()
     if saved != before:
         saved.save()

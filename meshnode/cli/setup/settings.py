@@ -14,9 +14,11 @@ from click.core import ParameterSource
 
 from meshnode.cli.node.options import SettingsCommand, load
 from meshnode.core.addresses import is_loopback, split_address
+from meshnode.core.config.parsing import unquoted
 from meshnode.core.host.inherited_settings import MESH_WIDE_SETTINGS
-from meshnode.core.host.saved_mesh import DIRECTORY_VARIABLE, SavedMesh
+from meshnode.core.host.saved_mesh import DIRECTORY_VARIABLE, SavedMesh, mesh_directory
 from meshnode.core.text.suggestions import did_you_mean
+from meshnode.core.text.text_files import path_of
 from meshnode.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -64,6 +66,14 @@ def given_flags(values: Mapping[str, Any]) -> dict[str, Any]:
     if given.get("accept_apps", DEFAULT_APPS) != DEFAULT_APPS:
         given["accept_apps"] = Path(given["accept_apps"])
     return {name: _as_json(value) for name, value in given.items()}
+
+
+def key_flag_from_environment(saved: SavedMesh | None) -> dict[str, Any]:
+    """Return MESHNODE_KEY_FILE as a flag, unless this machine already has a mesh key."""
+    file = unquoted(os.environ.get("MESHNODE_KEY_FILE", ""))
+    if not file or (saved or SavedMesh(mesh_directory())).key_file.exists():
+        return {}
+    return {"key_file": _as_json(path_of(file))}
 
 
 def with_flags(saved: SavedMesh, given: Mapping[str, Any], unset: Collection[str] = ()) -> SavedMesh:
