@@ -6,6 +6,7 @@ import shutil
 
 from tests.acceptance.test_joining import Machine
 from tests.acceptance.test_joining import machines as machines
+from tests.support.waiting import wait_until
 
 
 def test_the_advice_after_a_forgotten_seed_leads_into_the_mesh(machines: list[Machine]) -> None:
@@ -46,3 +47,16 @@ def test_variables_name_the_mesh_and_its_key_as_the_flags_do(machines):
     assert "MESHNODE_SEEDS is set, so a new cluster joins that mesh" in notices
     assert "API keys" not in notices
     assert server.alive() == ["box", "node-1", "server"]
+
+
+def test_a_first_seed_says_that_it_has_founded_a_mesh_and_moves_while_that_is_unused(machines):
+    server, box, laptop = machines
+    server(f"up {server.flags}")
+    key = f"--mesh-key {next(server.home.rglob('mesh.key'))}"
+    own = f"--seed 127.0.0.1:{box.flags.split()[-1]}"
+    laptop(f"up {laptop.flags} {key} {own} --seed {server.json('members')[0]['address']}")
+
+    laptop("down")
+    assert "box founded a mesh, because no other seed" in box(f"up {box.flags} {key} {own}")
+    laptop("up")
+    wait_until(lambda: server.alive() == ["box", "laptop", "server"], "the move")

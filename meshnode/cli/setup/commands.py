@@ -165,7 +165,12 @@ def _report_join(node: LocalNode, launch: _Launch, *, had_mesh: bool, as_json: b
             f"warning: {node.name} has reached no other member, and stays in its earlier mesh; if the seed is in "
             "another one, run `meshnode down --leave`, and then `meshnode up` with --seed and that mesh's --mesh-key"
         )
-    outcome = "is up" if is_alone or had_mesh else "joined the mesh"
+    if had_mesh:
+        outcome = "is up"
+    elif is_alone:
+        outcome = "founded a mesh, because no other seed responded from one"
+    else:
+        outcome = "joined the mesh"
     _report(node, outcome, launch, as_json=as_json, tolerance=None if as_json else _tolerance(node))
 
 

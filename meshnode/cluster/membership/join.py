@@ -40,6 +40,7 @@ from meshnode.cluster.membership.messages import (
 )
 from meshnode.cluster.membership.network import Network, SeedContact
 from meshnode.cluster.membership.seed_outcomes import (
+    NoNodeFound,
     Refused,
     SeedIsSelf,
     by_address,
@@ -47,6 +48,7 @@ from meshnode.cluster.membership.seed_outcomes import (
     describe_failures,
     ip_of,
     is_hopeless,
+    possible_members,
 )
 from meshnode.cluster.membership.swim import Swim
 from meshnode.cluster.membership.udp_transport import GossipTransport, SocketAddress, address_of
@@ -91,19 +93,23 @@ class SeedJoiner(msgspec.Struct):
 
         It should if every seed is its own address, or if it is the first seed and no other is in a mesh yet, so all
         nodes can share one seed list. With `expect`, the node with the smallest id creates the mesh once that many are
-        up and none is in a mesh. Raises JoinError.
+        up and none is in a mesh. A seed that runs but does not let this node in, as with another key, may be in one.
+        Raises JoinError.
         """
         loop = asyncio.get_running_loop()
         deadline = loop.time() + timeout_s
         backoff, rounds = _BACKOFF_S, 0
         reasons: dict[str, Exception] = {}
+        members: set[str] = set()
         while True:
             earlier, reasons = reasons, {}
             if await self._round(seeds, reasons, deadline):
                 return True
             rounds += 1
             outcomes = by_address(seeds, reasons)
-            if self._should_bootstrap(outcomes, rounds):
+            if self.mesh_id is None:
+                members = possible_members(outcomes, earlier=members)
+            if not members and self._should_bootstrap(outcomes, rounds):
                 return False
             self.rejecting = {seed for seed, reason in reasons.items() if isinstance(reason, Refused) and reason.final}
             if is_hopeless(outcomes) or loop.time() + backoff >= deadline:
@@ -130,8 +136,9 @@ class SeedJoiner(msgspec.Struct):
         if self.expect is not None:
             return f"; {len(self._joiners(outcomes))} of the {self.expect} expected nodes are running, start the others"
         first, *others = outcomes
-        if self.mesh_id is None and any(isinstance(outcomes[seed], SeedIsSelf) for seed in others):
-            return f"; only the first seed, {first}, founds a new mesh, so start that node too"
+        is_later_seed = any(isinstance(outcomes[seed], SeedIsSelf) for seed in others)
+        if self.mesh_id is None and is_later_seed and isinstance(outcomes[first], NoNodeFound):
+            return f"; only {first}, the first seed or lowest address, founds a new mesh, so start that node too"
         return ""
 
     def on_response(self, answer: JoinResponse | JoinRejection) -> None:
@@ -203,13 +210,13 @@ class SeedJoiner(msgspec.Struct):
             async with asyncio.timeout(5.0):
                 addresses = await self.carrier.resolve(seed)
         except ConfigError as error:
-            raise Refused(str(error), final=True) from None
+            raise NoNodeFound(str(error), final=True) from None
         except TimeoutError:
-            raise Refused("resolving the name timed out", final=False) from None
+            raise NoNodeFound("resolving the name timed out", final=False) from None
         except OSError as error:
-            raise Refused(f"the name can't be resolved ({error.strerror})", final=False) from None
+            raise NoNodeFound(f"the name can't be resolved ({error.strerror})", final=False) from None
         if not addresses:
-            raise Refused("the name resolves to no address", final=False)
+            raise NoNodeFound("the name resolves to no address", final=False)
         outcomes: dict[SocketAddress, Exception] = {}
 
         async def attempt(address: SocketAddress) -> SeedContact | None:
@@ -311,19 +318,22 @@ class SeedJoiner(msgspec.Struct):
         )
         seed = address_of(address)
         if here and (owner := await self._owner_of_channel(address, deadline)) is not None:
-            message = f"that is a channel port of {owner[0]}; join it with --seed {owner[1]}"
+            refusal = Refused(f"that is a channel port of {owner[0]}; join it with --seed {owner[1]}", final=True)
         elif mechanism == "CURVE" and not self.has_key:
-            message = f"the node at {seed} uses a mesh key; start this one with --mesh-key and a copy of that key"
+            hint = "start this one with --mesh-key and a copy of that key"
+            refusal = Refused(f"the node at {seed} uses a mesh key; {hint}", final=True, hint=hint)
         elif mechanism == "NULL" and self.has_key:
-            message = f"the node at {seed} runs without a key; start both nodes with the same key, or both without"
+            hint = "start both nodes with the same key, or both without"
+            refusal = Refused(f"the node at {seed} runs without a key; {hint}", final=True, hint=hint)
         else:
             hint = self._timeout_hint(mechanism, address)
             message = f"no answer from {seed}; {hint}"
             if self.network is not None and not _is_loopback(address):
                 message += f" If so, allow outgoing TCP to port {port}"
-            return Refused(message, final=False, hint=hint)
-        self._silent[address] = Refused(message, final=True)
-        return self._silent[address]
+            kind = Refused if mechanism else NoNodeFound
+            return kind(message, final=False, hint=hint)
+        self._silent[address] = refusal
+        return refusal
 
     async def _owner_of_channel(self, address: SocketAddress, deadline: float) -> tuple[str, str] | None:
         """Return the name and gossip address of the node that uses this port for a channel, if it responds."""

@@ -26,6 +26,10 @@ class Refused(Exception):
         self.hint = hint
 
 
+class NoNodeFound(Refused):
+    """Nothing shows that a node runs at the seed's address."""
+
+
 class SeedIsSelf(Exception):
     """The seed's address is our own."""
 
@@ -47,8 +51,7 @@ def combined(outcomes: dict[SocketAddress, Exception]) -> Exception:
     ordered = {}
     for address in sorted(outcomes, key=lambda one: (ip_of(one).version, int(ip_of(one)))):
         outcome = outcomes[address]
-        is_silent = isinstance(outcome, Refused) and outcome.hint
-        if own is not None and is_silent and is_local_address(str(address[0])):
+        if own is not None and isinstance(outcome, NoNodeFound) and is_local_address(str(address[0])):
             outcome = own  # another interface of this machine, on which the node does not listen
         ordered[address_of(address)] = outcome
     return _NoAddressAccepted(ordered)
@@ -70,6 +73,21 @@ def is_hopeless(outcomes: dict[str, Exception]) -> bool:
     """Return whether all other nodes have rejected this one for good. If there are none, a name may yet gain some."""
     others = [one for one in outcomes.values() if not isinstance(one, SeedIsSelf)]
     return bool(others) and all(isinstance(one, Refused) and one.final for one in others)
+
+
+def possible_members(outcomes: dict[str, Exception], earlier: set[str]) -> set[str]:
+    """Return the seeds at which another node runs that is not known to be still joining, and so may be in a mesh.
+
+    earlier: the result for the last round. These stay if they fall silent, which a lost packet can cause.
+    """
+
+    def may_be_member(seed: str, outcome: Exception) -> bool:
+        if isinstance(outcome, NoNodeFound):
+            return seed in earlier
+        is_joining = isinstance(outcome, Refused) and outcome.joiner
+        return not is_joining and not isinstance(outcome, SeedIsSelf)
+
+    return {seed for seed, outcome in outcomes.items() if may_be_member(seed, outcome)}
 
 
 def describe_failures(seeds: Sequence[str], reasons: dict[str, Exception]) -> str:

@@ -10,7 +10,7 @@ import asyncio
 import random
 import socket
 import uuid
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -228,12 +228,17 @@ class Membership:
             invitation = JoinRequest(b"", me.node_id, me.name, self.mesh_id or "", inviter=me.address)
             self._transport.send(address, self._seal_join(invitation))
 
-    async def invite_all(self, seed: str) -> None:
-        """Send an invitation to each address of a seed, if its name can be resolved promptly."""
-        with suppress(OSError, ConfigError):
-            async with asyncio.timeout(_RESOLVE_S):
-                for address in await self._transport.resolve(seed):
-                    self.invite(address_of(address))
+    async def invite_seeds(self, seeds: Sequence[str], *, except_at: Collection[str] = ()) -> None:
+        """Send an invitation to each address of these seeds, as far as their names can be resolved promptly."""
+
+        async def invite_at(seed: str) -> None:
+            with suppress(OSError, ConfigError):
+                async with asyncio.timeout(_RESOLVE_S):
+                    for address in map(address_of, await self._transport.resolve(seed)):
+                        if address not in except_at:
+                            self.invite(address)
+
+        await asyncio.gather(*(invite_at(seed) for seed in seeds if seed not in except_at))
 
     async def leave(self, timeout_s: float = 5.0) -> None:
         """Announce the leave and wait until it is acknowledged, fully gossiped or timed out."""

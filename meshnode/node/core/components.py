@@ -22,7 +22,7 @@ from meshnode.node.core.certificate_expiry import CertificateExpiry
 from meshnode.node.core.events import NodeEvents
 from meshnode.node.core.former_mesh import FormerMesh, holds_only_configuration
 from meshnode.node.core.live_topics import LiveTopics
-from meshnode.node.core.reconnect import invite_departed, retry_seeds
+from meshnode.node.core.reconnect import invite_absent, retry_seeds
 from meshnode.node.core.relay_failover import leave_silent_relays
 from meshnode.node.core.relay_handover import RelayHandover
 from meshnode.node.core.state_backend import NodeStateBackend
@@ -136,8 +136,9 @@ class CoreComponents(msgspec.Struct, frozen=True, kw_only=True):
         if config.role == "node" and config.seeds:
             self.supervisor.start("seeds", self._retry_seeds)
         if config.role == "node" and self.secured is not None:
-            seeds = () if founded else config.seeds
-            self.supervisor.start("invitations", lambda: invite_departed(self.membership, seeds))
+            self.supervisor.start(
+                "invitations", lambda: invite_absent(self.membership, config.seeds, may_move=self.former_mesh.may_move)
+            )
         await self.home.open()
         self.supervisor.start("watch peers' state backends", lambda: self.home.watch(self.membership.set_home))
         for feature in self.features:

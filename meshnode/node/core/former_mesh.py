@@ -1,7 +1,8 @@
 """Lets a founding node that restarted without its state rejoin its original mesh.
 
 Such a node has no seeds, so it would found a second mesh, with fresh budgets. Its former peers send invitations to its
-address, authenticated by the mesh key (`reconnect`). It acts on one:
+address, authenticated by the mesh key (`reconnect`). So do the members of a mesh to a seed that has founded another,
+because it could not reach them. It acts on one:
 
     before founding             it listens briefly, and joins the sender instead
     while alone and unused      `meshnode start` restarts it with the sender as its seed
@@ -63,7 +64,7 @@ class FormerMesh:
             membership.on_other_mesh = self._on_other_mesh
             if membership.mesh_id is not None:
                 # Invite first, or a restarted founder would reject this node permanently.
-                await asyncio.gather(*map(membership.invite_all, config.seeds))
+                await membership.invite_seeds(config.seeds)
             elif not config.seeds and config.port and not is_loopback(config.bind) and self.seed is None:
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout(LISTEN_S):
@@ -91,6 +92,10 @@ class FormerMesh:
         """A description of a recently detected split into two meshes, if any."""
         return self._split if time.monotonic() - self._split_at < REPORT_S else None
 
+    def may_move(self) -> bool:
+        """Return whether this node would give up its own mesh for an invitation."""
+        return self.has_founded and self.restart is not None and self.is_unused()
+
     def _on_other_mesh(self, request: JoinRequest, own_mesh: str | None) -> bool:
         """Handle a request from a member of another mesh. Return whether this node is about to join that mesh."""
         if self.seed is not None or not request.inviter:
@@ -99,16 +104,16 @@ class FormerMesh:
             if self._is_undecided:
                 self.seed = request.inviter
                 self._invitation.set()
-        elif self.has_founded and self.restart is not None and self.is_unused():
+        elif self.restart is not None and self.may_move():
             self.seed = request.inviter
             self.restart()
         else:
             is_new = self.problem is None
-            self._split_at, self._split = (
-                time.monotonic(),
-                f"{request.name} has the same key but another mesh, with its own variables and budgets; to join "
-                f"it, stop this node, run `meshnode raft forget` on its data directory, if any, and "
-                f"{start_with(f'--seed {request.inviter}')}",
+            self._split_at = time.monotonic()
+            self._split = (
+                f"{request.name} has the same key but another mesh, with its own variables, locks and budgets, so "
+                "choose the one to keep; to give up this one's state, stop each of its nodes, run `meshnode raft "
+                f"forget` on its data directory, if any, and {start_with(f'--seed {request.inviter}')}"
             )
             if is_new:
                 log.warning(self._split)

@@ -1,7 +1,7 @@
 """Finds a node's mesh again: retries the seeds while it is alone or has no leader, and invites restarted peers back.
 
 Gossip only retries members that it remembers as dead, and only within one mesh. That misses a seed that left or moved,
-and a founder that restarted without its state (see `former_mesh`).
+and a founder that restarted without its state or a seed that founded a second mesh (see `former_mesh`).
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ from meshnode.errors import ConfigError, JoinError
 from meshnode.mesh import Member
 
 INVITE_INTERVAL_S = 2.0
+SEED_INVITE_INTERVAL_S = 10.0  # while no node is missing; it costs a DNS lookup
 INVITE_FOR_S = 24 * 3600.0
 MAX_INVITED = 8  # the most recent departures
 INVITERS = 3  # so that the traffic does not grow with the mesh
@@ -54,9 +55,13 @@ async def retry_seeds(
         await asyncio.sleep(backoff_s)
 
 
-async def invite_departed(membership: Membership, seeds: Sequence[str]) -> None:
-    """Send invitations to the addresses of nodes that died or left, and then to the seeds too. Runs until cancelled."""
+async def invite_absent(membership: Membership, seeds: Sequence[str], *, may_move: Callable[[], bool]) -> None:
+    """Invite the nodes that died or left, and the seeds that are no members. Runs until cancelled.
+
+    may_move: whether this node would follow an invitation itself. It then invites no seed, or two could swap meshes.
+    """
     departed: dict[str, float] = {}  # address -> when it was first missed, oldest first
+    seeds_due_at = 0.0
     while True:
         members, now = membership.members(), asyncio.get_running_loop().time()
         live = _live_nodes(members)
@@ -68,9 +73,13 @@ async def invite_departed(membership: Membership, seeds: Sequence[str]) -> None:
             address: at for address, at in departed.items() if address not in in_use and now - at < INVITE_FOR_S
         }
         inviters = sorted(member.node_id for member in live if not member.outbound_only)[:INVITERS]
-        if (departed or len(live) == 1) and membership.me.node_id in inviters:
-            for address in {*list(departed)[-MAX_INVITED:], *seeds} - in_use:
+        if membership.me.node_id in inviters:
+            for address in list(departed)[-MAX_INVITED:]:
                 membership.invite(address)
+            are_seeds_due = departed or len(live) == 1 or now >= seeds_due_at
+            if seeds and are_seeds_due and not may_move():
+                seeds_due_at = now + SEED_INVITE_INTERVAL_S
+                await membership.invite_seeds(seeds, except_at=in_use)
         await asyncio.sleep(INVITE_INTERVAL_S)
 
 

@@ -71,7 +71,7 @@ async def test_the_lowest_address_joins_an_existing_mesh(site):
 
 
 async def test_the_error_names_the_missing_founder(site):
-    with pytest.raises(JoinError, match=f"only the first seed, {HOSTS[0]}:{site.port}, founds"):
+    with pytest.raises(JoinError, match=f"only {HOSTS[0]}:{site.port}, the first seed"):
         await site.founds(HOSTS[1], timeout_s=3)
 
 
@@ -85,5 +85,20 @@ async def test_a_returning_server_invites_every_address(site):
     inviters = []
     for founder in founders:
         founder.membership.on_other_mesh = lambda request, _: inviters.append(request.inviter)
-    await returning.membership.invite_all(site.seed)
+    await returning.membership.invite_seeds([site.seed])
     await until(lambda: inviters == [returning.address] * 2, "both invitations")
+
+
+def test_a_seed_that_was_seen_running_counts_as_a_member_until_it_says_otherwise():
+    silent = seed_outcomes.NoNodeFound("no answer", final=False)
+    rounds = [
+        (silent, set()),
+        (seed_outcomes.Refused("another key", final=False), {"b"}),
+        (silent, {"b"}),
+        (seed_outcomes.Refused("still joining", final=False, joiner="id"), set()),
+        (silent, set()),
+    ]
+    members = set()
+    for outcome, expected in rounds:
+        members = seed_outcomes.possible_members({"a": seed_outcomes.SeedIsSelf(), "b": outcome}, earlier=members)
+        assert members == expected

@@ -23,6 +23,7 @@ from tests.support.waiting import until
 @pytest.fixture(autouse=True)
 def frequent(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(reconnect, "INVITE_INTERVAL_S", 0.05)
+    monkeypatch.setattr(reconnect, "SEED_INVITE_INTERVAL_S", 0.1)
     monkeypatch.setattr(reconnect, "RETRY_S", 0.05)
 
 
@@ -95,6 +96,39 @@ async def test_meshes_that_both_hold_state_never_merge(
     assert f"--seed {b.ready['gossip']}" in a.health()["membership"]["problem"]
     assert (alive(a), await a.variables.get("mine")) == ({"a"}, 1)
     assert a.mesh_id != b.mesh_id
+
+
+async def test_a_first_seed_with_another_key_founds_no_second_mesh(nodes, key, tmp_path):
+    b = await nodes.start("b", key_file=key, port=free_base())  # so that its channels' ports are known
+    port = free_base()
+    seeds = [f"127.0.0.1:{port}", b.ready["gossip"]]
+    with pytest.raises(JoinError, match="same mesh key"):
+        await nodes.start("a", port=port, seeds=seeds, key_file=new_key_file(tmp_path / "other.key"), join_timeout_s=5)
+
+
+async def test_a_seed_that_has_founded_a_second_mesh_is_found_by_a_healthy_one(nodes, key):
+    port = free_base()
+    own = f"127.0.0.1:{port}"
+    b = await nodes.start("b", key_file=key)
+    c = await nodes.start("c", key_file=key, seeds=[f"localhost:{port}", b.ready["gossip"]])
+    a = await nodes.start("a", key_file=key, port=port, seeds=[own])  # as if it could not reach the others
+    await until(lambda: a.former_mesh.problem, "the report of the split")
+    assert f"--seed {c.ready['gossip']}" in a.health()["membership"]["problem"]
+
+
+async def test_a_founder_invites_its_seeds_once_it_cannot_move_itself(nodes, key):
+    port = free_base()
+    other_port = free_base()
+    seeds = [f"127.0.0.1:{port}", f"127.0.0.1:{other_port}"]
+    a = await nodes.start("a", key_file=key, port=port, seeds=seeds)
+    a.former_mesh.restart = lambda: None
+    assert a.former_mesh.may_move()
+    b = await nodes.start("b", key_file=key, port=other_port, seeds=[])
+    moved = asyncio.Event()
+    b.former_mesh.restart = moved.set
+    await a.variables.register("x", int, 7)
+    await until(moved.is_set, "the invitation")
+    assert b.former_mesh.seed == a.ready["gossip"]
 
 
 def test_a_founder_with_a_promoted_program_is_not_unused() -> None:
