@@ -24,6 +24,8 @@ def split_address(address: str) -> tuple[str, int]:
     host, colon, port = address.rpartition(":")
     if not colon or not host or not port.isdecimal() or not 0 < int(port) < 65536:
         raise ConfigError(f"{address!r} is not HOST:PORT; for example: host-a:{BASE_PORT}")
+    if len(host.split()) > 1:
+        raise ConfigError(f"{address!r} is not HOST:PORT; separate several addresses with commas")
     if ":" in host and not (host.startswith("[") and host.endswith("]")):
         raise ConfigError(f"{address!r} is not HOST:PORT; put an IPv6 address in brackets: [{host}]:{port}")
     return host.removeprefix("[").removesuffix("]"), int(port)

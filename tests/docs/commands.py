@@ -44,6 +44,7 @@ mesh takes the first of these that applies, and `meshnode.connect()` finds the s
 - With `MESHNODE_SEEDS`, the key is in `MESHNODE_KEY_FILE`. If no seed responds, that is an error.
   Variables that describe a host's node, such as `MESHNODE_DATA_DIR`, are ignored.
   `up` joins that mesh. `health` needs a local node or `--on`. `--no-mesh` and `seeds=()` override the variable.
+- `seeds` in a settings file is for nodes, also those of `exec` and `--app`. Other commands and `connect()` ignore it.
 - `connect()`, and `eval`, `run` or `optimize` with `--app`, also work without a mesh. They stay with a saved mesh that
   has other members, even if its node is stopped and a cluster runs. Rather than fail to choose or join one of the other
   meshes, they warn and run alone, as `connect()` also does if it has its own port, models or gossip settings.

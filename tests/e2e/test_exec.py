@@ -124,6 +124,16 @@ sys.exit(7)
     assert not [one for one in (KEY, "a-value-of-mine", "an-argument", "urllib.error") if one.encode() in stored]
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("command", ["exec {} -- python script.py", "submit --here {} script.py"])
+def test_hold_warns_in_a_mesh_that_only_the_command_has_unless_it_was_asked_for(user, command):
+    user.script("import meshnode\nwith meshnode.connect() as mesh, mesh.hold('nightly'): pass")
+    for flag, warnings in (("", 1), ("--no-mesh", 0)):
+        done = user.run(f"meshnode {command.format(flag)}")
+        assert done.returncode == 0, done.stderr
+        assert (done.stdout + done.stderr).count("has joined no mesh") == warnings
+
+
 def test_piped_output_survives_the_stop_at_the_budget(user):
     user.script("for number in range(5): print(ask(str(number)))")
     stopped = user.run("meshnode exec --budget-usd 0.0034 -- python script.py")

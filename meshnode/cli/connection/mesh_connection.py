@@ -30,7 +30,7 @@ from meshnode.core.host.node_registry import (
     running_elsewhere,
 )
 from meshnode.core.host.saved_mesh import load_saved_mesh
-from meshnode.core.host.seeds_variable import SEEDS_VARIABLE, seeds_from_environment
+from meshnode.core.host.seeds_variable import SEEDS_VARIABLE, misspelled_variables, seeds_from_environment
 from meshnode.errors import JoinError, MeshError, Unreachable
 from meshnode.recovery import Reason
 
@@ -70,6 +70,8 @@ class MeshConnection:
         """The seeds in MESHNODE_SEEDS, unless a flag overrides them. Raises ConfigError."""
         if self.is_explicit or (self.no_mesh and not _is_in_job()):
             return ()
+        for name in misspelled_variables():
+            print_warning(f"there is no variable {name}, so it names no mesh; did you mean {SEEDS_VARIABLE}?")
         return seeds_from_environment()
 
     @property
@@ -194,8 +196,12 @@ class MeshConnection:
         if self.is_explicit or (use_local_nodes and running()):
             return self.client_config()
         standalone = self.standalone_config()
-        mesh = {} if standalone.seeds else join_settings.settings_for_my_mesh(print_warning)
-        return self._config(mesh) if mesh else standalone
+        if standalone.seeds:
+            return standalone
+        mesh = join_settings.settings_for_my_mesh(print_warning)
+        if mesh:
+            return self._config(mesh)
+        return standalone.model_copy(update={"tags": {**standalone.tags, join_settings.FALLBACK_TAG: "true"}})
 
     def _noting_cluster(self, node: LocalNode) -> LocalNode:
         """Return the chosen node. Remember if it belongs to the local cluster, and warn if it was preferred to that."""

@@ -15,6 +15,7 @@ from meshnode.cli.common.output import print_status
 from meshnode.cli.setup import node_log
 from meshnode.core.host.build import installed_build
 from meshnode.core.host.detached_process import spawn, wait_until
+from meshnode.core.host.local_cluster import running_cluster_nodes
 from meshnode.core.host.node_registry import (
     LocalNode,
     is_running_here,
@@ -93,7 +94,12 @@ def warn_of_other_builds() -> None:
     with contextlib.suppress(ConfigError, OSError):  # the command reports it, if it needs a node
         if node := next((one for one in running() if one.build != installed_build()), None):
             saved = load_saved_mesh()
-            advice = "run `meshnode restart`" if saved is not None and node_pid(saved) == node.pid else "restart it"
+            if saved is not None and node_pid(saved) == node.pid:
+                advice = "run `meshnode restart`"
+            elif any(one.get("pid") == node.pid for one in running_cluster_nodes()):
+                advice = "`kill` the nodes that `meshnode cluster status` lists, and run `meshnode cluster up`"
+            else:
+                advice = "restart it"
             print_status(
                 f"warning: {node.name} runs {node.build or 'an earlier release'}, but {installed_build()} is "
                 f"installed, so its work may fail; {advice}"

@@ -28,6 +28,8 @@ from meshnode.errors import ConfigError, MeshError
 
 NODE_STOPPED = "this machine's node is stopped, and its mesh has no other node to contact; start it: meshnode up"
 USING_SAVED_MESH = "using the mesh of `meshnode up` or `join`, not the local cluster"
+#: The tag of a command's node that has founded a mesh because it found none. Its script joins that mesh.
+FALLBACK_TAG = "meshnode.fallback"
 _LOCAL_TIMEOUT_S = 10.0
 
 
@@ -146,12 +148,21 @@ def local_member_of(seeds: Sequence[str], nodes: list[LocalNode]) -> LocalNode |
             return node
     addresses = _addresses_of(*seeds) if nodes else set()
     for node in nodes:
-        if node.gossip in addresses:
-            return node
         with suppress(MeshError):  # the node is stopping or busy
+            if _listens_at(node, addresses):
+                return node
             if any(one["address"] in addresses for one in get_json(node, "/members", timeout_s=_LOCAL_TIMEOUT_S)):
                 return node
     return None
+
+
+def _listens_at(node: LocalNode, addresses: set[str]) -> bool:
+    """Return whether a local node has one of these gossip addresses, which may be on loopback. Raises MeshError."""
+    if node.gossip in addresses:
+        return True
+    if node.gossip is None or join_address("127.0.0.1", split_address(node.gossip)[1]) not in addresses:
+        return False
+    return get_json(node, "/config", timeout_s=_LOCAL_TIMEOUT_S)["values"]["bind"] in ("0.0.0.0", "::")
 
 
 def _other_processes() -> list[LocalNode]:

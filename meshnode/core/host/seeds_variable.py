@@ -25,3 +25,10 @@ def seeds_from_environment() -> tuple[str, ...]:
     except ConfigError as error:
         raise ConfigError(f"{SEEDS_VARIABLE}: {error}") from None
     return seeds
+
+
+def misspelled_variables() -> list[str]:
+    """Return the variables that are set and resemble this one, such as MESHNODE_SEED."""
+    stem = SEEDS_VARIABLE.removesuffix("S")
+    similar = {name for name, value in os.environ.items() if value and name.upper().startswith(stem)}
+    return sorted(similar - {SEEDS_VARIABLE, _FILE_VARIABLE})

@@ -15,7 +15,7 @@ import msgspec
 
 from meshnode.core.config.node import Config
 from meshnode.core.host.inherited_settings import MESH_WIDE_SETTINGS
-from meshnode.core.host.join_settings import settings_for_my_mesh, settings_for_variable
+from meshnode.core.host.join_settings import FALLBACK_TAG, settings_for_my_mesh, settings_for_variable
 from meshnode.core.host.local_cluster import cluster_apart_from, runs_apart
 from meshnode.core.host.seeds_variable import SEEDS_VARIABLE, seeds_from_environment
 from meshnode.core.logs import get_logger
@@ -235,11 +235,11 @@ class BlockingMesh:
 
         Blocking code cannot be canceled, so the block must read `session.alive`.
         """
-        if self._must_warn_of_private_hold and len(self.members()) == 1:
+        if self._must_warn_of_private_hold:
             self._must_warn_of_private_hold = False
             log.warning(
                 f"connect() has joined no mesh, so other processes can hold {name!r} too; give it a seed, set "
-                f"{SEEDS_VARIABLE}, or run `meshnode up`; if a private mesh is intended, pass seeds=()"
+                f"{SEEDS_VARIABLE}, or run `meshnode up`; for a private mesh, pass seeds=(), or give `exec` --no-mesh"
             )
         return BlockingHold(self._run, self._node.hold(name, ttl_s=ttl_s, timeout_s=timeout_s), self._thread_holds)
 
@@ -510,10 +510,17 @@ def connect(*seeds: str, app: App | str | None = None, **settings: Any) -> Block
         settings["seeds"] = seeds
     config = _client_config(settings)
     mesh = BlockingMesh(config, app)
-    is_founder = config.port != 0 or config.role == "node"  # it expects others to join
-    if not config.seeds and "seeds" not in settings and not is_founder:
-        mesh._must_warn_of_private_hold = True
+    mesh._must_warn_of_private_hold = _is_private_unasked(mesh, config, settings)
     return mesh
+
+
+def _is_private_unasked(mesh: BlockingMesh, config: Config, given: Mapping[str, Any]) -> bool:
+    """Return whether this client, or the command that runs it, has founded a mesh only because it found none."""
+    if config.seeds:
+        return any(FALLBACK_TAG in member.tags for member in mesh.members())
+    if config.port != 0 or config.role == "node":  # it expects others to join
+        return False
+    return not isinstance(given.get("seeds"), tuple | list)  # an empty string is more likely an unset variable
 
 
 def _client_config(given: Mapping[str, Any]) -> Config:

@@ -9,7 +9,8 @@ from meshnode import Config, ConfigError, JoinError, MeshTimeout, connect
 from meshnode.cli.connection.mesh_connection import MeshConnection
 from meshnode.cli.evaluate.in_process import InProcessProgramClient
 from meshnode.cli.node.serve import _original_seeds
-from meshnode.core.host.node_registry import registered
+from meshnode.core.host import join_settings
+from meshnode.core.host.node_registry import LocalNode, registered
 from meshnode.core.host.seeds_variable import seeds_from_environment
 from tests.support.ports import free_base
 
@@ -79,10 +80,25 @@ def test_the_variable_is_read_as_a_node_reads_it(variable, text, tmp_path, monke
     assert seeds_from_environment() == Config().seeds
 
 
-def test_a_malformed_seed_is_blamed_on_the_variable(monkeypatch):
-    monkeypatch.setenv("MESHNODE_SEEDS", "host-a")
-    with pytest.raises(ConfigError, match="MESHNODE_SEEDS: 'host-a' is not HOST:PORT"):
+@pytest.mark.parametrize(("text", "advice"), [("host-a", "for example"), ("a:7700 b:7700", "separate several")])
+def test_a_malformed_seed_is_blamed_on_the_variable(text, advice, monkeypatch):
+    monkeypatch.setenv("MESHNODE_SEEDS", text)
+    with pytest.raises(ConfigError, match=f"MESHNODE_SEEDS: '{text}' is not HOST:PORT; {advice}"):
         connect()
+
+
+async def test_a_command_warns_of_a_misspelled_variable(node, meshnode):
+    listed = await meshnode.run("vars", "list", MESHNODE_SEED="127.0.0.1:2")
+    assert listed.code == 0
+    assert listed.err.count("there is no variable MESHNODE_SEED,") == 1
+
+
+@pytest.mark.parametrize(("bind", "is_member"), [("0.0.0.0", True), ("192.0.2.1", False)])
+def test_localhost_names_a_node_that_listens_on_all_interfaces(bind, is_member, monkeypatch):
+    responses = {"/config": {"values": {"bind": bind}}, "/members": [{"address": "192.0.2.1:7700"}]}
+    monkeypatch.setattr(join_settings, "get_json", lambda _, path, **__: responses[path])
+    server = LocalNode("127.0.0.1:1", "token", gossip="192.0.2.1:7700")
+    assert (join_settings.local_member_of(["localhost:7700"], [server]) is server) == is_member
 
 
 async def test_later_seeds_do_not_identify_a_nodes_mesh(nodes, tmp_path):

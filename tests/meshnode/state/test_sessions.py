@@ -283,7 +283,9 @@ def test_ctrl_c_around_a_blocking_call_ends_the_session(block, has_run, call):
         wait_until(lambda: not len(mesh._node.mesh.state.machine.sessions), "the release")
 
 
-@pytest.mark.parametrize(("settings", "warnings"), [({}, 1), ({"seeds": ()}, 0), ({"role": "node"}, 0)])
+@pytest.mark.parametrize(
+    ("settings", "warnings"), [({}, 1), ({"seeds": ""}, 1), ({"seeds": ()}, 0), ({"role": "node"}, 0)]
+)
 def test_hold_warns_once_in_a_private_mesh_that_nobody_asked_for(settings, warnings, caplog):
     with meshnode.connect(**settings) as mesh, mesh.hold("one"), mesh.hold("two"):
         assert caplog.text.count("has joined no mesh") == warnings

@@ -11,7 +11,14 @@ import pytest
 from meshnode.cli.commands import cli
 from meshnode.cli.setup import background, commands
 from meshnode.cli.setup.background import changes_since_start
-from meshnode.core.host.node_registry import process_start, read_private, registered, write_private
+from meshnode.core.host.node_registry import (
+    cluster_file,
+    process_record,
+    process_start,
+    read_private,
+    registered,
+    write_private,
+)
 from meshnode.core.host.saved_mesh import SavedMesh, load_saved_mesh, mesh_directory
 from meshnode.errors import ConfigError
 from meshnode.storage import default_url
@@ -135,6 +142,9 @@ def test_any_command_warns_of_a_node_of_another_build(prepare, capsys, build, na
         assert warnings() == ""
         entry.write_text(json.dumps(read_private(entry) | {"build": build}))
         assert warnings().endswith("; restart it\n")
+        node = {"name": "alpha", "ready": {"pid": os.getpid()}, **process_record(os.getpid())}
+        write_private(cluster_file(), {"nodes": [node]})
+        assert warnings().endswith("and run `meshnode cluster up`\n")
         write_private(saved.directory / "process.json", {"pid": os.getpid(), "started": process_start(os.getpid())})
         assert f"alpha runs {named}," in warnings()
         assert warnings().endswith("; run `meshnode restart`\n")
