@@ -330,12 +330,14 @@ class CoreNode:
         """Return the state of Raft and the channels. Nodes appear as ids; `leader` is None if unknown."""
         state = self._running().replication.status()
         conflicts = self._name_conflicts.describe()
+        split = self.former_mesh.problem
         return {
             "name": self.name,
             "node_id": self.node_id,
             "mesh_id": self.mesh_id,
             "members": sum(member.state == "alive" for member in self.members()),
             **({"name_conflicts": conflicts} if conflicts else {}),
+            **({"other_mesh": split} if split else {}),
             "leader": state.leader,
             "term": state.term,
             "commit_index": state.commit_index,

@@ -112,7 +112,7 @@ async def test_a_seed_that_has_founded_a_second_mesh_is_found_by_a_healthy_one(n
     b = await nodes.start("b", key_file=key)
     c = await nodes.start("c", key_file=key, seeds=[f"localhost:{port}", b.ready["gossip"]])
     a = await nodes.start("a", key_file=key, port=port, seeds=[own])  # as if it could not reach the others
-    await until(lambda: a.former_mesh.problem, "the report of the split")
+    await until(lambda: "other_mesh" in a.status(), "the report of the split")
     assert f"--seed {c.ready['gossip']}" in a.health()["membership"]["problem"]
 
 
