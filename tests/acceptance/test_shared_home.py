@@ -60,4 +60,4 @@ def test_hosts_have_their_own_local_clusters_and_registry_entries(machines):
     assert "started\n" in output
     assert server.alive() == ["node-1"]
     assert "node-1" in server("cluster down")
-    wait_until(lambda: not list((server.home / "run/meshnode/nodes").iterdir()), "the entries to go")
+    wait_until(lambda: not list((server.home / ".local/state/meshnode/run/nodes").iterdir()), "the entries to go")

@@ -41,7 +41,7 @@ from meshnode.cluster.membership.messages import (
 from meshnode.cluster.membership.network import Network, SeedContact
 from meshnode.cluster.membership.seed_outcomes import (
     NoNodeFound,
-    Refused,
+    SeedFailure,
     SeedIsSelf,
     by_address,
     combined,
@@ -72,7 +72,7 @@ class IdentityInUse(Exception):
 
 
 class SeedJoiner(msgspec.Struct):
-    """Contacts seeds. `seal` encodes a request as a datagram; `enter(answer)` completes the join or raises Refused."""
+    """Contacts seeds. `seal` encodes a request as a datagram; `enter(answer)` joins or raises SeedFailure."""
 
     carrier: GossipTransport
     seal: Callable[[JoinRequest], bytes]
@@ -85,7 +85,7 @@ class SeedJoiner(msgspec.Struct):
     expect: int | None = None  # nodes that bootstrap a new mesh together; None: the first seed creates it
     rejecting: set[str] = set()  # the seeds through which retrying cannot help
     _waiting: dict[bytes, asyncio.Future[JoinResponse | JoinRejection]] = {}
-    _silent: dict[SocketAddress, Refused] = {}  # cached diagnoses of unresponsive seeds
+    _silent: dict[SocketAddress, SeedFailure] = {}  # cached diagnoses of unresponsive seeds
     _enter_s: float = _ENTER_S
 
     async def join(self, seeds: Sequence[str], timeout_s: float) -> bool:
@@ -111,7 +111,9 @@ class SeedJoiner(msgspec.Struct):
                 members = possible_members(outcomes, earlier=members)
             if not members and self._should_bootstrap(outcomes, rounds):
                 return False
-            self.rejecting = {seed for seed, reason in reasons.items() if isinstance(reason, Refused) and reason.final}
+            self.rejecting = {
+                seed for seed, reason in reasons.items() if isinstance(reason, SeedFailure) and reason.final
+            }
             if is_hopeless(outcomes) or loop.time() + backoff >= deadline:
                 if earlier and loop.time() >= deadline:
                     reasons = earlier  # the deadline cut this round short, so it saw only timeouts
@@ -129,7 +131,7 @@ class SeedJoiner(msgspec.Struct):
         return all(ours) or (ours[0] and rounds >= 2)
 
     def _joiners(self, outcomes: dict[str, Exception]) -> set[str]:
-        return {self.node_id} | {one.joiner for one in outcomes.values() if isinstance(one, Refused) and one.joiner}
+        return {self.node_id} | {one.joiner for one in outcomes.values() if isinstance(one, SeedFailure) and one.joiner}
 
     def _missing(self, outcomes: dict[str, Exception]) -> str:
         """Return the end of an error message, which names what a new mesh is waiting for."""
@@ -163,7 +165,7 @@ class SeedJoiner(msgspec.Struct):
                 for task in done:
                     try:
                         await self._complete_join(tasks[task], task.result(), deadline)
-                    except (Refused, SeedIsSelf, MeshError) as error:
+                    except (SeedFailure, SeedIsSelf, MeshError) as error:
                         reasons[tasks[task]] = error
                     else:
                         return True
@@ -174,7 +176,7 @@ class SeedJoiner(msgspec.Struct):
         return False
 
     async def _complete_join(self, seed: str, contact: SeedContact, deadline: float) -> None:
-        """Complete the join through the member at `seed`. Raises Refused or MeshError."""
+        """Complete the join through the member at `seed`. Raises SeedFailure or MeshError."""
         answer, loop = contact.response, asyncio.get_running_loop()
         remaining_s = deadline - loop.time()
         if self.network is not None:
@@ -187,10 +189,10 @@ class SeedJoiner(msgspec.Struct):
                 self._enter_s *= 2
             if (elsewhere := await self._mismatched_address(seed, answer)) is not None:
                 message = f"the seed responds, but not at its advertised address {elsewhere}"
-                raise Refused(f"{message}; {start_with('--advertise HOST')}", final=False) from None
+                raise SeedFailure(f"{message}; {start_with('--advertise HOST')}", final=False) from None
             if isinstance(error, MeshError):
                 raise
-            raise Refused("the seed responds to gossip, but not on its coordination channel", final=False) from None
+            raise SeedFailure("the seed responds to gossip, but not on its coordination channel", final=False) from None
 
     async def _mismatched_address(self, seed: str, answer: JoinResponse) -> str | None:
         """Return the member's advertised address if its host differs from the seed's."""
@@ -222,7 +224,7 @@ class SeedJoiner(msgspec.Struct):
         async def attempt(address: SocketAddress) -> SeedContact | None:
             try:
                 return _reachable(await self._contact_address(address, deadline), addresses)
-            except (Refused, SeedIsSelf) as error:
+            except (SeedFailure, SeedIsSelf) as error:
                 outcomes[address] = error
                 return None
 
@@ -237,7 +239,7 @@ class SeedJoiner(msgspec.Struct):
                 task.cancel()
             await asyncio.gather(*attempts, return_exceptions=True)
         for outcome in outcomes.values():
-            if may_redirect and isinstance(outcome, Refused) and outcome.redirect:
+            if may_redirect and isinstance(outcome, SeedFailure) and outcome.redirect:
                 return await self._contact_seed(outcome.redirect, deadline, may_redirect=False)
         raise combined(outcomes)
 
@@ -247,7 +249,7 @@ class SeedJoiner(msgspec.Struct):
             raise await self._diagnose_timeout(address, deadline)
         if isinstance(decoded, JoinRejection):
             joiner = decoded.node_id if decoded.retry and not decoded.redirect else ""
-            raise Refused(decoded.reason, final=not decoded.retry, joiner=joiner, redirect=decoded.redirect)
+            raise SeedFailure(decoded.reason, final=not decoded.retry, joiner=joiner, redirect=decoded.redirect)
         return SeedContact(decoded, address_of(address), over_tcp)
 
     async def _request_either_way(self, address: SocketAddress, deadline: float) -> tuple[_Reply, bool]:
@@ -274,7 +276,7 @@ class SeedJoiner(msgspec.Struct):
         if self.network is None:
             return None
         request = JoinRequest(os.urandom(16), self.node_id, self.name, self.mesh_id or "")
-        with suppress(TimeoutError, Refused):
+        with suppress(TimeoutError, SeedFailure):
             async with asyncio.timeout_at(deadline):
                 await asyncio.sleep(delay_s)
                 response = await self.network.request_over_tcp(address_of(address), request)
@@ -307,7 +309,7 @@ class SeedJoiner(msgspec.Struct):
             if not answer.done():
                 answer.cancel()
 
-    async def _diagnose_timeout(self, address: SocketAddress, deadline: float) -> Refused:
+    async def _diagnose_timeout(self, address: SocketAddress, deadline: float) -> SeedFailure:
         """Diagnose an unresponsive seed. A mesh with a key ignores nodes that use a different key."""
         if (known := self._silent.get(address)) is not None:
             return known
@@ -318,19 +320,19 @@ class SeedJoiner(msgspec.Struct):
         )
         seed = address_of(address)
         if here and (owner := await self._owner_of_channel(address, deadline)) is not None:
-            refusal = Refused(f"that is a channel port of {owner[0]}; join it with --seed {owner[1]}", final=True)
+            refusal = SeedFailure(f"that is a channel port of {owner[0]}; join it with --seed {owner[1]}", final=True)
         elif mechanism == "CURVE" and not self.has_key:
             hint = "start this one with --mesh-key and a copy of that key"
-            refusal = Refused(f"the node at {seed} uses a mesh key; {hint}", final=True, hint=hint)
+            refusal = SeedFailure(f"the node at {seed} uses a mesh key; {hint}", final=True, hint=hint)
         elif mechanism == "NULL" and self.has_key:
             hint = "start both nodes with the same key, or both without"
-            refusal = Refused(f"the node at {seed} runs without a key; {hint}", final=True, hint=hint)
+            refusal = SeedFailure(f"the node at {seed} runs without a key; {hint}", final=True, hint=hint)
         else:
             hint = self._timeout_hint(mechanism, address)
             message = f"no answer from {seed}; {hint}"
             if self.network is not None and not _is_loopback(address):
                 message += f" If so, allow outgoing TCP to port {port}"
-            kind = Refused if mechanism else NoNodeFound
+            kind = SeedFailure if mechanism else NoNodeFound
             return kind(message, final=False, hint=hint)
         self._silent[address] = refusal
         return refusal
@@ -342,7 +344,7 @@ class SeedJoiner(msgspec.Struct):
         answers = await asyncio.gather(*(self._request(base, deadline) for base in bases), return_exceptions=True)
         for base, answer in zip(bases, answers, strict=True):
             if isinstance(answer, JoinResponse):
-                with suppress(Refused, ConfigError):
+                with suppress(SeedFailure, ConfigError):
                     record = read_answer(answer, None)
                     if any(split_address(one.removeprefix("tcp://"))[1] == port for one in record.channels.values()):
                         return record.name, address_of(base)
@@ -378,20 +380,20 @@ def answer_join(
 
 
 def read_answer(answer: JoinResponse, mesh_id: str | None) -> Record:
-    """Return the responder's record. Raises Refused if it is malformed or from another mesh."""
+    """Return the responder's record. Raises SeedFailure if it is malformed or from another mesh."""
     try:
         decoded = decode_update(answer.alive)
     except UNDECODABLE as error:
-        raise Refused(f"malformed response ({error}); use the same meshnode version", final=True) from None
+        raise SeedFailure(f"malformed response ({error}); use the same meshnode version", final=True) from None
     if not isinstance(decoded, Alive):
-        raise Refused("malformed response; use the same meshnode version", final=True)
+        raise SeedFailure("malformed response; use the same meshnode version", final=True)
     if mesh_id is not None and answer.mesh_id != mesh_id:
-        raise Refused(other_mesh(answer.mesh_id, mesh_id), final=True)
+        raise SeedFailure(other_mesh(answer.mesh_id, mesh_id), final=True)
     return decoded.record
 
 
 def _reachable(contact: SeedContact, attempts: Sequence[SocketAddress]) -> SeedContact:
-    """Return the contact if the member's advertised address is usable or not needed. Raises Refused otherwise."""
+    """Return the contact if the member's advertised address is usable or not needed. Raises SeedFailure otherwise."""
     try:
         decoded = decode_update(contact.response.alive)
         host = split_address(decoded.record.address)[0] if isinstance(decoded, Alive) else ""
@@ -400,7 +402,7 @@ def _reachable(contact: SeedContact, attempts: Sequence[SocketAddress]) -> SeedC
         return contact  # a host name, or malformed data that `read_answer` rejects
     if is_loopback and not contact.over_tcp and not any(_is_loopback(address) for address in attempts):
         message = f"the seed advertises the loopback address {host}; {start_with('--advertise HOST')}"
-        raise Refused(message, final=True)
+        raise SeedFailure(message, final=True)
     return contact
 
 

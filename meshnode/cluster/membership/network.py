@@ -34,7 +34,7 @@ class Network(GossipTransport, Protocol):
         ...
 
     async def prepare(self, contact: SeedContact) -> None:
-        """Choose the address with which to join through a seed. Raises `join.Refused`."""
+        """Choose the address with which to join through a seed. Raises SeedFailure."""
         ...
 
     def redirect(self, request: JoinRequest) -> JoinRejection | None:

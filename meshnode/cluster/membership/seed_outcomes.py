@@ -12,7 +12,7 @@ from meshnode.cluster.membership.udp_transport import SocketAddress, address_of
 from meshnode.core.addresses import is_local_address
 
 
-class Refused(Exception):
+class SeedFailure(Exception):
     """A join through one seed failed. `final`: retrying cannot help. `joiner`: the seed's id, if it is joining too.
 
     redirect: the address of a member to try instead. hint: the likely cause, if the seed did not respond.
@@ -26,7 +26,7 @@ class Refused(Exception):
         self.hint = hint
 
 
-class NoNodeFound(Refused):
+class NoNodeFound(SeedFailure):
     """Nothing shows that a node runs at the seed's address."""
 
 
@@ -34,11 +34,11 @@ class SeedIsSelf(Exception):
     """The seed's address is our own."""
 
 
-class _NoAddressAccepted(Refused):
+class _NoAddressAccepted(SeedFailure):
     """The outcomes for a name with several addresses, in their order."""
 
     def __init__(self, outcomes: dict[str, Exception]) -> None:
-        is_final = all(isinstance(one, Refused) and one.final for one in outcomes.values())
+        is_final = all(isinstance(one, SeedFailure) and one.final for one in outcomes.values())
         super().__init__(describe_failures(list(outcomes), outcomes), final=is_final)
         self.outcomes = outcomes
 
@@ -72,7 +72,7 @@ def by_address(seeds: Sequence[str], reasons: dict[str, Exception]) -> dict[str,
 def is_hopeless(outcomes: dict[str, Exception]) -> bool:
     """Return whether all other nodes have rejected this one for good. If there are none, a name may yet gain some."""
     others = [one for one in outcomes.values() if not isinstance(one, SeedIsSelf)]
-    return bool(others) and all(isinstance(one, Refused) and one.final for one in others)
+    return bool(others) and all(isinstance(one, SeedFailure) and one.final for one in others)
 
 
 def possible_members(outcomes: dict[str, Exception], earlier: set[str]) -> set[str]:
@@ -84,7 +84,7 @@ def possible_members(outcomes: dict[str, Exception], earlier: set[str]) -> set[s
     def may_be_member(seed: str, outcome: Exception) -> bool:
         if isinstance(outcome, NoNodeFound):
             return seed in earlier
-        is_joining = isinstance(outcome, Refused) and outcome.joiner
+        is_joining = isinstance(outcome, SeedFailure) and outcome.joiner
         return not is_joining and not isinstance(outcome, SeedIsSelf)
 
     return {seed for seed, outcome in outcomes.items() if may_be_member(seed, outcome)}
@@ -96,7 +96,7 @@ def describe_failures(seeds: Sequence[str], reasons: dict[str, Exception]) -> st
     hints: set[str] = set()
     for seed in seeds:
         reason = reasons[seed]
-        hint = reason.hint if isinstance(reason, Refused) else ""
+        hint = reason.hint if isinstance(reason, SeedFailure) else ""
         parts.append(f"{seed}: no answer" if hint and hint in hints else f"{seed}: {reason}")
         hints.add(hint)
     return "; ".join(parts)

@@ -20,7 +20,7 @@ from channels.rng import chance
 from channels.transport import CHANNEL_NAMES, ChannelName
 from meshnode.cluster.membership.join import read_answer
 from meshnode.cluster.membership.network import SeedContact
-from meshnode.cluster.membership.seed_outcomes import Refused
+from meshnode.cluster.membership.seed_outcomes import SeedFailure
 from meshnode.cluster.membership.service import Membership
 from meshnode.cluster.relay import protocol
 from meshnode.cluster.relay.reachability import DialBack, Verdict, blocked_ports
@@ -132,7 +132,7 @@ class AddressMonitor:
     # Joining.
 
     async def prepare(self, contact: SeedContact) -> None:
-        """Choose the address with which to join through a seed. Raises Refused if there is no way to take part."""
+        """Choose the address with which to join through a seed. Raises SeedFailure if there is no way to take part."""
         seed = read_answer(contact.response, self._membership.mesh_id)
         self._last_seed = contact.endpoint
         hosts = self._hosts(seed.address)[::-1]  # no peer uses the current address yet, so try the routed one first
@@ -159,15 +159,17 @@ class AddressMonitor:
                 # A client that can dial every channel needs no inbound connections, as in earlier releases.
                 if contact.over_tcp or outbound or self._membership.me.role != "client":
                     failure = f"TCP {contact.endpoint} cannot relay for it ({protocol.describe_failure(error)})"
-                    raise Refused(f"{reason}, and {failure}; allow either path in the firewall", final=False) from None
+                    raise SeedFailure(
+                        f"{reason}, and {failure}; allow either path in the firewall", final=False
+                    ) from None
         await self._become_direct(hosts[0])
 
     async def _report_unreachable(self, contact: SeedContact) -> None:
-        """Let the seed correct its address. Raises Refused if it did, so that the join starts over."""
+        """Let the seed correct its address. Raises SeedFailure if it did, so that the join starts over."""
         mesh_id = contact.response.mesh_id
         verdict = await self._dial_back.check(contact.endpoint, mesh_id, self.direct.address, (), is_unreachable=True)
         if verdict is not None and verdict.moved:
-            raise Refused("the seed is changing its advertised address", final=False)
+            raise SeedFailure("the seed is changing its advertised address", final=False)
 
     # Following the network.
 

@@ -180,7 +180,7 @@ class RelayNetwork:
         return response if isinstance(response, JoinResponse | JoinRejection) else None
 
     async def prepare(self, contact: SeedContact) -> None:
-        """Choose the address with which to join through a seed. Raises Refused."""
+        """Choose the address with which to join through a seed. Raises SeedFailure."""
         await self.monitor.prepare(contact)
 
     def redirect(self, request: JoinRequest) -> JoinRejection | None:

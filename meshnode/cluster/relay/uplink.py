@@ -13,7 +13,7 @@ from channels.transport import ChannelName
 from channels.tunnel import splice
 from meshnode.cluster.membership.join import read_answer
 from meshnode.cluster.membership.messages import JoinRejection, JoinRequest, JoinResponse
-from meshnode.cluster.membership.seed_outcomes import Refused
+from meshnode.cluster.membership.seed_outcomes import SeedFailure
 from meshnode.cluster.membership.service import Membership
 from meshnode.cluster.membership.udp_transport import Envelope
 from meshnode.cluster.relay import protocol
@@ -196,7 +196,7 @@ class Uplink:
             raise ConnectionError(response.reason if isinstance(response, JoinRejection) else "unexpected response")
         try:
             node_id = read_answer(response, self._membership.mesh_id).node_id
-        except Refused as error:
+        except SeedFailure as error:
             raise ConnectionError(str(error)) from None
         if node_id == self._membership.me.node_id:
             raise ConnectionError("this node's own address")

@@ -93,9 +93,8 @@ async def test_a_client_uses_the_key_of_a_local_member(
 
     seed = str(node.ready["gossip"])
     values = {"key_file": str(tmp_path / "mesh.key"), "bind": "0.0.0.0", "gossip_transport": "udp", "insecure": 0}
-    monkeypatch.setattr(
-        "meshnode.core.host.join_settings.get_json", lambda node, path: {"values": values} if path == "/config" else []
-    )
+    responses = {"/config": {"values": values}, "/members": [{"node_id": node.ready["node_id"], "address": seed}]}
+    monkeypatch.setattr("meshnode.core.host.join_settings.get_json", lambda node, path: responses[path])
     joined = await asyncio.to_thread(MeshConnection(seeds=(seed,)).client_config)
     assert (joined.key_file, joined.bind, joined.role) == (tmp_path / "mesh.key", "0.0.0.0", "client")
     own = await asyncio.to_thread(MeshConnection(seeds=(seed,), key_file=tmp_path / "own.key").client_config)

@@ -93,9 +93,9 @@ def test_a_seed_that_was_seen_running_counts_as_a_member_until_it_says_otherwise
     silent = seed_outcomes.NoNodeFound("no answer", final=False)
     rounds = [
         (silent, set()),
-        (seed_outcomes.Refused("another key", final=False), {"b"}),
+        (seed_outcomes.SeedFailure("another key", final=False), {"b"}),
         (silent, {"b"}),
-        (seed_outcomes.Refused("still joining", final=False, joiner="id"), set()),
+        (seed_outcomes.SeedFailure("still joining", final=False, joiner="id"), set()),
         (silent, set()),
     ]
     members = set()
