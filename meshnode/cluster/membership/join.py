@@ -320,13 +320,13 @@ class SeedJoiner(msgspec.Struct):
         )
         seed = address_of(address)
         if here and (owner := await self._owner_of_channel(address, deadline)) is not None:
-            refusal = SeedFailure(f"that is a channel port of {owner[0]}; join it with --seed {owner[1]}", final=True)
+            failure = SeedFailure(f"that is a channel port of {owner[0]}; join it with --seed {owner[1]}", final=True)
         elif mechanism == "CURVE" and not self.has_key:
             hint = "start this one with --mesh-key and a copy of that key"
-            refusal = SeedFailure(f"the node at {seed} uses a mesh key; {hint}", final=True, hint=hint)
+            failure = SeedFailure(f"the node at {seed} uses a mesh key; {hint}", final=True, hint=hint)
         elif mechanism == "NULL" and self.has_key:
             hint = "start both nodes with the same key, or both without"
-            refusal = SeedFailure(f"the node at {seed} runs without a key; {hint}", final=True, hint=hint)
+            failure = SeedFailure(f"the node at {seed} runs without a key; {hint}", final=True, hint=hint)
         else:
             hint = self._timeout_hint(mechanism, address)
             message = f"no answer from {seed}; {hint}"
@@ -334,8 +334,8 @@ class SeedJoiner(msgspec.Struct):
                 message += f" If so, allow outgoing TCP to port {port}"
             kind = SeedFailure if mechanism else NoNodeFound
             return kind(message, final=False, hint=hint)
-        self._silent[address] = refusal
-        return refusal
+        self._silent[address] = failure
+        return failure
 
     async def _owner_of_channel(self, address: SocketAddress, deadline: float) -> tuple[str, str] | None:
         """Return the name and gossip address of the node that uses this port for a channel, if it responds."""
