@@ -28,6 +28,13 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} can't write its log"
           action: "The disk is full or broken. Free space or replace it, then restart the node; it will catch up."
+      - alert: MeshnodeDiskFull
+        expr: meshnode_disk_full == 1
+        for: 1m
+        labels: {severity: page}
+        annotations:
+          summary: "{{ $labels.instance }} has a full or nearly full disk: jobs stop, and runs may not be saved"
+          action: "meshnode health names the disk. Free space, or take a backup to another disk and use meshnode runs prune."
       - alert: MeshnodeMembersDead
         expr: meshnode_servers{state="dead"} > 0
         for: 5m

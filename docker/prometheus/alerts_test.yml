@@ -7,6 +7,8 @@ tests:
       - {series: 'up{job="meshnode", instance="a"}', values: "1 0x40"}
       - {series: 'meshnode_raft_has_leader{instance="a"}', values: "1x4 0x40"}
       - {series: 'meshnode_wal_failed{instance="a"}', values: "0x4 1x40"}
+      - {series: 'meshnode_disk_full{instance="a"}', values: "0x4 1x40"}
+      - {series: 'meshnode_disk_full{instance="b"}', values: "0x30 1 1 0x10"}
       - {series: 'meshnode_servers{instance="a", state="dead"}', values: "0x4 1x40"}
       - {series: 'meshnode_worker_given_up{instance="a"}', values: "0x4 1x40"}
       - {series: 'meshnode_raft_leader_changes_total{instance="a"}', values: "0+1x44"}
@@ -35,6 +37,13 @@ tests:
             exp_annotations:
               summary: "a can't write its log"
               action: "The disk is full or broken. Free space or replace it, then restart the node; it will catch up."
+      - eval_time: 8m
+        alertname: MeshnodeDiskFull
+        exp_alerts:
+          - exp_labels: {severity: page, instance: a}
+            exp_annotations:
+              summary: "a has a full or nearly full disk: jobs stop, and runs may not be saved"
+              action: "meshnode health names the disk. Free space, or take a backup to another disk and use meshnode runs prune."
       - eval_time: 8m
         alertname: MeshnodeMembersDead
         exp_alerts:

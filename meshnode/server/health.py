@@ -85,10 +85,15 @@ def state_health(status: Mapping[str, Any]) -> dict[str, dict[str, Any]]:
     return {"consensus": consensus, "storage": storage}
 
 
+def full_disks(data_dir: Path | None) -> list[str]:
+    """Return a message if the data directory's disk is full, and one if the run store's is full or nearly full."""
+    return [problem for problem in (failed_writes.full_disk(data_dir), why_full()) if problem]
+
+
 def write_health(storage: Mapping[str, Any], unwritten: Mapping[str, str], data_dir: Path | None) -> dict[str, Any]:
     """The `storage` component, degraded while a write awaits its retry or the data directory or run store is full."""
     problems = [f"cannot write {subject}: {reason}" for subject, reason in sorted(unwritten.items())]
-    problems[:0] = filter(None, (failed_writes.full_disk(data_dir), why_full()))
+    problems[:0] = full_disks(data_dir)
     if not problems:
         return dict(storage)
     problems += filter(None, [storage.get("problem")])

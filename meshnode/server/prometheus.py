@@ -23,7 +23,7 @@ from meshnode.mesh import MemberState
 from meshnode.models.limits.spend_records import SpendTotal
 from meshnode.models.routing.advertisements import Offer
 from meshnode.recovery import Category
-from meshnode.server.health import why_not_ready
+from meshnode.server.health import full_disks, why_not_ready
 from meshnode.server.node_protocol import ServedNode
 from meshnode.state.replication.steadiness import is_intermittent
 
@@ -56,6 +56,7 @@ class _NodeCollector(Collector):
         health = self._node.health()
         workers = health.get("workers") or {}
         yield from _members(self._node, workers)
+        yield _disk_full(self._node)
         yield from _workers(workers)
         yield from _models((health.get("model") or {}).get("models") or ())
         own = self._node.ready.get("node_id")
@@ -98,6 +99,14 @@ def _members(node: ServedNode, workers: Mapping[str, Any]) -> Iterator[Metric]:
         )
     is_ready = why_not_ready(node) is None
     yield GaugeMetricFamily("meshnode_serving", "1 if this node accepts work (see /readyz).", value=float(is_ready))
+
+
+def _disk_full(node: ServedNode) -> Metric:
+    return GaugeMetricFamily(
+        "meshnode_disk_full",
+        "1 if the data directory's disk is full, or the run store's is full or nearly full.",
+        value=bool(full_disks(node.config.data_dir)),
+    )
 
 
 def _workers(counts: Mapping[str, Any]) -> Iterator[Metric]:

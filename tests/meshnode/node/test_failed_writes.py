@@ -14,6 +14,7 @@ from meshnode.models.limits.spend_records import SpendRecords
 from meshnode.models.request_types import Origin, Usage
 from meshnode.node.controllers.decision_log import Decision, DecisionLog
 from meshnode.runs import load, newest
+from meshnode.server.prometheus import exporter
 from meshnode.shipping.installer import _Uv
 from meshnode.storage import buffered_writer, open_runs
 from meshnode.storage.pruning import prune
@@ -171,3 +172,14 @@ async def test_a_package_install_is_stopped_before_the_disk_is_full(disk):
         await _Uv(disk, disk, {"UV_NO_CACHE": "1"}, print).run(
             "run", "--no-project", "-p", sys.executable, "sleep", "60"
         )
+
+
+@pytest.mark.parametrize("holder", ["data directory", "run store"])
+async def test_a_full_disk_has_a_metric(disk, nodes, tmp_path, monkeypatch, holder):
+    monkeypatch.setenv("MESHNODE_RUNS", f"sqlite:///{disk if holder == 'run store' else tmp_path}/runs.db")
+    export = exporter(await nodes.start("one", data_dir=disk if holder == "data directory" else None))
+    assert b"\nmeshnode_disk_full 0.0" in export()
+    filler = fill(disk)
+    assert b"\nmeshnode_disk_full 1.0" in export()
+    filler.unlink()
+    assert b"\nmeshnode_disk_full 0.0" in export()
