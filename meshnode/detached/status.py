@@ -14,6 +14,7 @@ from meshnode.errors import MeshError, NoLeader
 from meshnode.evaluation.results import Spent
 from meshnode.mesh import Mesh
 from meshnode.models.limits.spend_replication import unreachable_sources
+from meshnode.runs.titles import shown_program
 
 POLL_S = 2.0
 CATCH_UP_ATTEMPTS = 6
@@ -122,7 +123,7 @@ def status_of(
         run=record.run_id,
         name=spec.name,
         kind=spec.kind,
-        program=spec.program,
+        program=shown_program(spec.kind, spec.program),
         metric=spec.metric,
         status="queued" if record.status == "running" and lacks_slot else record.status,
         reason=_reason(mesh, record, polled, kind),

@@ -184,6 +184,7 @@ class Execution:
     async def _begin(self) -> None:
         self._spec, before = await self._job.spec(), await self._job.state()
         self._log = JobLog(before.log_bytes, await self._job.log_page(before.log_bytes // PAGE_BYTES) or b"")
+        self._log.hide(self._spec.argument_secrets)
         self._state = JobState(
             attempts=before.attempts + 1, host=self._site.name, seconds=before.seconds, log_bytes=before.log_bytes
         )

@@ -9,6 +9,7 @@ from typing import Literal, TypeAlias
 
 import msgspec
 
+from meshnode.core.text.redaction import secrets_in_arguments
 from meshnode.evaluation.request_rows import KIND as JOB
 from meshnode.jobs.attempt import AttemptProgress, JobTotals, ReplayReport
 from meshnode.jobs.receipt import Receipt
@@ -36,6 +37,7 @@ class JobSpec(msgspec.Struct, frozen=True, kw_only=True):
     command: its arguments. script: the first of them, if that is a Python file or a notebook in the project.
     secrets: their names. economy_for_s: None without economy mode. values: those of a sweep's member.
     workdir: the folder in which the command runs, relative to the project. score: see `JobOptions`.
+    hidden: see `JobRequest.submitters_secrets`. Unset if empty, because a parent job compares the digests of specs.
     """
 
     command: list[str]
@@ -54,6 +56,13 @@ class JobSpec(msgspec.Struct, frozen=True, kw_only=True):
     values: dict[str, str] = {}
     workdir: str = ""
     score: str | None = None
+    hidden: list[str] | msgspec.UnsetType = msgspec.UNSET
+
+    @property
+    def argument_secrets(self) -> list[str]:
+        """The secrets in its arguments, to hide wherever the job is shown."""
+        known = [] if self.hidden is msgspec.UNSET else self.hidden
+        return [*secrets_in_arguments(self.command), *known]
 
 
 class JobState(msgspec.Struct, kw_only=True):

@@ -18,7 +18,14 @@ import msgspec
 
 from meshnode.core.config.secrets import ConfiguredSecrets
 from meshnode.core.config.vendors import VENDORS
-from meshnode.core.text.redaction import Redaction
+from meshnode.core.text.redaction import (
+    Redaction,
+    hide_in_arguments,
+    looks_generated,
+    registered_secrets,
+    secrets_in_arguments,
+    secrets_of,
+)
 from meshnode.core.text.suggestions import did_you_mean
 from meshnode.core.text.text_files import encoding_of
 from meshnode.errors import InvalidInput, TooLarge
@@ -31,6 +38,7 @@ from meshnode.jobs.score_file import parse_score
 from meshnode.jobs.sweeps import grid
 from meshnode.jobs.terms import checked_prices
 from meshnode.models.limits.run_budget import budget_limit
+from meshnode.runs.titles import job_title
 from meshnode.shipping.active_environment import find_environment, shell_interpreters
 from meshnode.shipping.bundle import check_path
 from meshnode.shipping.collect_files import IGNORE_FILE, read_chunks
@@ -42,6 +50,12 @@ from meshnode.shipping.secret_files import TEMPLATES, SecretDetector
 
 MAX_ARGUMENT_BYTES = 128 << 10  # the command and all variables together
 DROPPED_BUDGET = "the {what} has no budget: --reuse does not keep {dropped}; set one with --budget-usd"
+EXPOSED_ARGUMENT = (
+    "an argument seems to hold a key or password; it is hidden where the job is shown, but stays unencrypted in run "
+    "stores and backups until the job is deleted; let the job read it from a variable, and pass that with --secret NAME"
+)
+#: A JSON list for `JobRequest.submitters_secrets`. Nodes of earlier releases would reject that field in the body.
+HIDDEN_HEADER = "Meshnode-Hidden"
 MAX_NAMED = 8  # variables or files in a warning
 ECONOMY_FOR_S = 8 * 3600.0
 _SCRIPTS = (".py", ".ipynb")
@@ -94,6 +108,7 @@ class JobRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     """A job without the content of its files. command: run in the project's folder. The rest are `JobOptions`.
 
     each: for a sweep, its values by name. workdir: a subfolder of the project in which the command runs instead.
+    submitters_secrets: the secrets in its arguments that only its submitter recognizes, as by an exported variable.
     """
 
     command: list[str]
@@ -119,6 +134,7 @@ class JobRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     by: str | None = None
     each: dict[str, list[str]] = {}
     workdir: str = ""
+    submitters_secrets: list[str] = []
 
     def __repr__(self) -> str:
         return f"JobRequest({self.title!r})"  # without the secrets
@@ -130,9 +146,13 @@ class JobRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
 
     @property
     def title(self) -> str:
-        """The command, short enough for a table."""
-        line = shlex.join(self.command)
-        return line if len(line) <= 120 else f"{line[:119]}…"
+        """The command without its secrets, short enough for a table."""
+        return job_title(self.command, self.submitters_secrets)
+
+    @property
+    def has_secret_argument(self) -> bool:
+        """Whether the command seems to hold a secret."""
+        return hide_in_arguments(self.command, self.submitters_secrets) != self.command
 
     def spec(self, seed: int) -> JobSpec:
         """Return the stored description, which has each option that `JobSpec` names."""
@@ -295,7 +315,20 @@ def package(
         interpreters = [python] if python else shell_interpreters(root, is_script=request.script is not None)
         project = msgspec.structs.replace(project, environment=find_environment(interpreters, root, words[0], imports))
     packed = _with_variables(Package(msgspec.structs.replace(request, project=project), root, excluded), known)
+    packed = _with_submitters_secrets(packed, jobs, known)
+    if packed.request.submitters_secrets or any(one.has_secret_argument for one in jobs):
+        warnings.append(EXPOSED_ARGUMENT)
     return replace(packed, warnings=[*warnings, *_left_behind(packed)])
+
+
+def _with_submitters_secrets(packed: Package, jobs: Sequence[JobRequest], known: ConfiguredSecrets) -> Package:
+    """Add this host's secrets that occur in the arguments of these jobs, unless any host would recognize them."""
+    words = [word for one in jobs for word in one.command]
+    text = "\0".join(words)
+    own = {*registered_secrets(), *secrets_of(os.environ), *secrets_of(packed.dotenv_variables())}
+    own.update(filter(looks_generated, known.values))
+    found = [one for one in own - set(secrets_in_arguments(words)) if Redaction([one]).known_values(text) != text]
+    return replace(packed, request=msgspec.structs.replace(packed.request, submitters_secrets=sorted(found)))
 
 
 def _from_top(workdir: str, path: str) -> str:

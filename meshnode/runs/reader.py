@@ -28,6 +28,7 @@ from meshnode.programs.metric_labels import Labels
 from meshnode.recovery import Reason
 from meshnode.runs.rescoring import Score, rescore, score_here
 from meshnode.runs.score_history import ScoreHistory
+from meshnode.runs.titles import shown_program
 from meshnode.storage import default_url, open_runs
 from meshnode.storage.remote import RemoteRuns, http_query
 from meshnode.storage.run_liveness import run_status
@@ -91,7 +92,9 @@ def find(store: Runs, run: str) -> StoredRun:
 
 def title_of(run: Run) -> str:
     """Return a run's program, command or script. Earlier releases stored "*" for a named DSPy run."""
-    return run.run_id if (run.kind, run.program) == (forward_rows.KIND, "*") else run.program
+    if (run.kind, run.program) == (forward_rows.KIND, "*"):
+        return run.run_id
+    return shown_program(run.kind, run.program)
 
 
 def _find_node(node: str | node_registry.LocalNode, runs: str | None) -> node_registry.LocalNode:
@@ -151,7 +154,7 @@ class StoredRun:
     @property
     def program(self) -> str:
         """The program's name in its app."""
-        return self.run.program
+        return shown_program(self.run.kind, self.run.program)
 
     @property
     def settings(self) -> dict[str, Any]:

@@ -92,15 +92,21 @@ def post_for_lines(node: NodeTarget, path: str, body: Any, *, timeout_s: float) 
 
 
 def post_lines(
-    node: NodeTarget, path: str, chunks: Iterable[bytes], *, prefer: str = "", timeout_s: float | None = None
+    node: NodeTarget,
+    path: str,
+    chunks: Iterable[bytes],
+    *,
+    prefer: str = "",
+    headers: Mapping[str, str] | None = None,
+    timeout_s: float | None = None,
 ) -> Iterator[dict[str, Any]]:
     """Upload JSON lines while yielding the response's JSON lines; the last has a "result".
 
-    prefer: the `Prefer` header, which older nodes ignore. timeout_s: the read timeout.
+    prefer: the `Prefer` header, which older nodes ignore. headers: further ones. timeout_s: the read timeout.
 
     Raises errors from `chunks` or from the node. Closing the iterator disconnects, which cancels the request.
     """
-    headers = {"Prefer": prefer, **_warnings_header()}
+    headers = {"Prefer": prefer, **_warnings_header(), **(headers or {})}
     with _send(node, "POST", path, timeout_s or SILENCE_TIMEOUT_S, chunks, headers) as response:
         yield from _lines(response)
 

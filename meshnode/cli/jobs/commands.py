@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import select
@@ -354,11 +355,15 @@ def _warn_of_older_hosts(packed: Package, node: MeshConnection) -> None:
 def _upload(packed: Package, node: MeshConnection) -> dict[str, Any]:
     import msgspec
 
+    from meshnode.jobs.request import HIDDEN_HEADER
     from meshnode.shipping.project import project_chunks
 
     def body() -> Iterator[bytes]:
-        yield msgspec.json.encode(packed.request) + b"\n"
+        yield msgspec.json.encode(msgspec.structs.replace(packed.request, submitters_secrets=[])) + b"\n"
         yield from project_chunks(packed.folder, packed.request.project)
 
-    [status] = post_lines(node, "/sweeps" if packed.request.each else "/jobs", body(), timeout_s=UPLOAD_S)
+    headers = {HIDDEN_HEADER: json.dumps(packed.request.submitters_secrets)}
+    [status] = post_lines(
+        node, "/sweeps" if packed.request.each else "/jobs", body(), headers=headers, timeout_s=UPLOAD_S
+    )
     return status

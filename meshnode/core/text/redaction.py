@@ -4,7 +4,7 @@ A secret is recognized in three ways:
 
     by value     `register_secret` was called with it, or it is in an environment variable that is named like a secret
     by pattern   credentials in a URL or a header, private keys, and the key formats of common vendors
-    by name      the field that holds it is called `password`, `api_key`, …
+    by name      the field or option that holds it is called `password`, `api_key`, …
 
 Only the host that owns a secret knows its value, so redact where the text originates, and before truncating it.
 """
@@ -14,7 +14,7 @@ from __future__ import annotations
 import json
 import os
 import re
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any
 from urllib.parse import quote, quote_plus, unquote
 
@@ -31,6 +31,16 @@ _KEY_VARIABLE = re.compile(r"(?i)(keys?|token|credentials?|_pat|_auth|authorizat
 _QUALIFIED_VARIABLE = re.compile(r"(?i)(^|_)(api_?key|key|token|secret|password)_(?!.*(file|path|dir|url|id|name)$)")
 _HARMLESS_VARIABLE = re.compile(r"(?i)(^|_)((sort|partition|primary|cache|public)_keys?|(bos|eos|pad|stop)_token)$")
 _IDENTIFIER = re.compile(r"[a-z_]{1,15}")
+_OPTION = re.compile(r"--?[A-Za-z][\w.-]*")
+# `--name value` or `name=value` inside a string. The value is in a lookahead, because it may hold further options.
+_NAMED_VALUE = re.compile(
+    r"""(?<![\w.-])(--?[A-Za-z][\w.-]{0,63}[ =]|[A-Za-z_][\w.-]{0,63}=)(?=(?:'([^']+)|"([^"]+)|([^\s'"]+)))"""
+)
+_NOT_A_SECRET = re.compile(
+    r"""(?x) -[-a-z].* | \$[({]?[A-Z_a-z].* | [<\[{].*[>\]}]  # the next option, a shell variable, or a placeholder
+    | [A-Z][A-Z\d]*(_[A-Z\d]+)+                             # the name of a variable
+    | [.~]*/[\w./-]* | [\w./-]+\.(jsonl?|csv|txt|pem|key|env|toml|ya?ml|py)"""
+)
 
 # In each pattern the last group that matched is the secret.
 _URL_CREDENTIALS = re.compile(
@@ -151,6 +161,25 @@ def hide_in_text(text: str) -> str:
     return current_redaction().text(text)
 
 
+def hide_in_arguments(words: Sequence[str], secrets: Iterable[str] = ()) -> list[str]:
+    """A redacted copy of a command's arguments, each of which may be a command line. secrets: further values."""
+    given = Redaction(secrets)
+    shown = list(words)
+    for at, start, end in reversed(_option_secrets(words)):
+        shown[at] = shown[at][:start] + HIDDEN + shown[at][end:]
+    return [hide_in_text(given.known_values(word)) for word in shown]
+
+
+def secrets_in_arguments(words: Sequence[str]) -> list[str]:
+    """The secrets in a command's arguments that any host recognizes: by an option's name, or by pattern."""
+    found = [words[at][start:end] for at, start, end in _option_secrets(words)]
+    for word in words:
+        found += url_secrets(word)
+        for pattern in (_HEADER_CREDENTIALS, _KEY_FORMATS):
+            found += [match[match.lastindex or 0] for match in pattern.finditer(word)]
+    return [secret for secret in dict.fromkeys(found) if _is_long_enough(secret)]
+
+
 def redacted_message(error: BaseException, limit: int = MESSAGE_CHARACTERS) -> str:
     """An exception's message, redacted and then truncated, so that no prefix of a secret is left. Never raises."""
     text = hide_in_text(message_of(error, limit + MAX_SECRET_BYTES))
@@ -212,6 +241,39 @@ def _in_variable(name: str, value: str) -> Iterator[str]:
             yield from filter(looks_generated, re.split(r"""[,;\s"']+""", value))  # a list, or "Bearer …"
     elif _QUALIFIED_VARIABLE.search(name) and looks_generated(value):  # OPENAI_API_KEY_PROD
         yield value
+
+
+def _option_secrets(words: Sequence[str]) -> list[tuple[int, int, int]]:
+    """Return each value whose name marks it as a secret, in order, as its word's index and its start and end there."""
+    spans: list[tuple[int, int, int]] = []
+    for at, word in enumerate(words):
+        if at and _OPTION.fullmatch(words[at - 1]) and _is_secret_option(words[at - 1], word):
+            spans.append((at, 0, len(word)))
+            continue
+        name, _, value = word.partition("=")
+        if _OPTION.fullmatch(name) and _is_secret_option(name, value):  # the value may contain spaces
+            spans.append((at, len(name) + 1, len(word)))
+            continue
+        end = 0
+        for match in _NAMED_VALUE.finditer(word):
+            group = match.lastindex or 0
+            if match.start() >= end and _is_secret_option(match[1][:-1], match[group]):
+                start, end = match.span(group)
+                spans.append((at, start, end))
+    return spans
+
+
+def _is_secret_option(name: str, value: str) -> bool:
+    name = re.sub(r"[.-]", "_", name).lower()
+    if not value or not _is_secret_variable(name) or _NOT_A_SECRET.fullmatch(value):
+        return False
+    if name.endswith(("password", "passwd", "passphrase")):
+        return True
+    if _PASSWORD_VARIABLE.search(name):
+        return _is_long_enough(value)
+    if name.endswith("token") and not (value.isdigit() or _IDENTIFIER.fullmatch(value)):
+        return _is_long_enough(value)
+    return looks_generated(value)  # as opposed to `--label-key gold_answer`
 
 
 def _is_secret_variable(name: str) -> bool:

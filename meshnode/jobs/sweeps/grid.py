@@ -13,6 +13,7 @@ from urllib.parse import quote
 
 import msgspec
 
+from meshnode.core.text.redaction import hide_in_arguments
 from meshnode.errors import InvalidInput
 
 MAX_MEMBERS = 1000
@@ -78,6 +79,11 @@ def fill(template: str, values: Mapping[str, str]) -> str:
 def escape(text: str, each: Each) -> str:
     """Return the template that `fill` turns into this text."""
     return _PLACEHOLDER.sub(lambda one: f"{{{one[0]}}}" if (one[1] or one[2]) in each else one[0], text)
+
+
+def hide_in_values(values: Values, secrets: Sequence[str] = ()) -> Values:
+    """Return a member's values for display. secrets: those in its arguments."""
+    return {name: hide_in_arguments([f"--{name}", value], secrets)[1] for name, value in values.items()}
 
 
 def key_of(value: object) -> bytes:

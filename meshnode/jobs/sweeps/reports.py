@@ -15,6 +15,7 @@ from meshnode.detached.pauses import Pause
 from meshnode.detached.stored_status import STATUS_PART, decode_status
 from meshnode.errors import MeshError, StorageError, UnknownMethod, Unreachable
 from meshnode.jobs import parts
+from meshnode.jobs.sweeps.grid import hide_in_values
 from meshnode.mesh import Caller, Mesh, Request
 from meshnode.runs.score_history import ScoreHistory
 from meshnode.storage.runs import Checkpoint
@@ -60,8 +61,9 @@ def report_of(
     """Summarize a stored job."""
     score, source = ScoreHistory.load(checkpoint).final_score()
     is_free = state.attempts <= 1 and not state.replay.requested
+    values = hide_in_values(spec.values, spec.argument_secrets)
     return MemberReport(
-        spec.values, score, source, round(state.seconds, 1), state.host, state.warning, is_free, state.warnings, pause
+        values, score, source, round(state.seconds, 1), state.host, state.warning, is_free, state.warnings, pause
     )
 
 

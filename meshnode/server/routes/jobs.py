@@ -28,7 +28,7 @@ from meshnode.core.logs import get_logger
 from meshnode.core.run_warnings import listen_for_warnings
 from meshnode.errors import InvalidInput, MeshError, TooLarge
 from meshnode.gateway.http.request_body import BODY_SILENCE_S, parse_body
-from meshnode.jobs.request import JobRequest
+from meshnode.jobs.request import HIDDEN_HEADER, JobRequest
 from meshnode.server.client_warnings import client_warnings
 from meshnode.server.responses import json_response
 from meshnode.server.routes import node_of
@@ -56,7 +56,11 @@ async def read_job(request: Request) -> tuple[JobRequest, AsyncIterator[bytes]]:
         job = msgspec.json.decode(line, type=JobRequest)
     except UNDECODABLE as error:
         raise InvalidInput(f"line 1, the job: {error}; send at least {{command, project}}") from None
-    return job, body
+    try:
+        hidden = msgspec.json.decode(request.headers.get(HIDDEN_HEADER, "[]"), type=list[str])
+    except UNDECODABLE:
+        raise InvalidInput(f"the header {HIDDEN_HEADER} is invalid; send a JSON list of strings") from None
+    return msgspec.structs.replace(job, submitters_secrets=list(filter(None, job.submitters_secrets + hidden))), body
 
 
 class _ReuseCheck(msgspec.Struct, forbid_unknown_fields=True):

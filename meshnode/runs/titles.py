@@ -1,0 +1,30 @@
+"""A job's title: its command without secrets, which is stored and shown as the run's program."""
+
+from __future__ import annotations
+
+import re
+import shlex
+from collections.abc import Iterable, Sequence
+
+from meshnode.core.text.redaction import hide_in_arguments
+from meshnode.evaluation.request_rows import KIND as JOB
+
+MAX_TITLE_CHARACTERS = 120
+# A pattern does not match a key or a URL's password whose end is cut off.
+_TRUNCATED_SECRET = re.compile(r"(?:(?<=://)[^/\s:@]*:[^/\s@]+|(?=[\w-]*\d)[\w-]{12,})…$")
+
+
+def job_title(command: Sequence[str], secrets: Iterable[str] = ()) -> str:
+    """Return a command's title. secrets: further values to hide."""
+    line = shlex.join(hide_in_arguments(command, secrets))
+    if len(line) > MAX_TITLE_CHARACTERS:
+        return f"{line[: MAX_TITLE_CHARACTERS - 1]}…"
+    return line
+
+
+def shown_program(kind: str, program: str) -> str:
+    """Return a stored run's program for display. Earlier releases stored a job's title with its secrets."""
+    if kind != JOB:
+        return program
+    [title] = hide_in_arguments([program])
+    return _TRUNCATED_SECRET.sub("…", title)
