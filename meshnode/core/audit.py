@@ -3,7 +3,8 @@
     audit("limit.set", target="user alice", budget_usd=5)
 
 Call `audit` after the change has succeeded. HTTP access control sets the actor for each request, so code below a route
-needs no extra argument. Outside a request, the actor is this process's Unix user.
+needs no extra argument. Outside a request, the actor is this process's Unix user. For a change that a client can make
+too, use `meshnode.core.server_audit`.
 """
 
 from __future__ import annotations

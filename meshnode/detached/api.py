@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Mapping, Sequence
-from contextlib import closing, suppress
+from contextlib import AbstractAsyncContextManager, closing, suppress
 from functools import partial
 from types import MappingProxyType
 from typing import Any, Unpack
@@ -17,6 +17,7 @@ from meshnode.core.audit import current_actor, current_user
 from meshnode.core.host.setup_advice import set_price
 from meshnode.core.logs import get_logger
 from meshnode.core.run_warnings import RunWarnings
+from meshnode.core.server_audit import AuditedChange, audited
 from meshnode.core.text.json_text import from_json
 from meshnode.core.text.suggestions import did_you_mean
 from meshnode.detached.budget import apply_budget
@@ -67,6 +68,7 @@ WAIT_S = 0.05  # between requests to an owner that is stopping a run
 READ_S = 10.0
 END_RETRY_S = 15.0  # how long a cancel waits for the rows in flight and the new summary
 DETAILED = 20  # a list shows the failures of this many of the newest runs, and of all unfinished ones
+_RESULTING_STATUSES = {"pause": ("paused",), "resume": ACTIVE, "cancel": ("cancelled",), "delete": ("deleted",)}
 
 
 class DetachedRuns:
@@ -303,22 +305,18 @@ class RunHandle:
 
     async def cancel(self) -> None:
         """Cancel the run permanently. Its finished rows are kept. Of a run that had finished, only the retry ends."""
-        if self._kind and self._kind.retries_rows and await self._has_finished_before():
-            try:
-                await self._mesh.state.propose(EndRetry(self.id))
-            except InvalidInput as error:
-                if error.reason != Reason.NEEDS_UPGRADE:
-                    raise
-            else:
-                await self._wake_owner()
-                with suppress(MeshTimeout):
-                    await self._wait_until_inactive(END_RETRY_S)
+        async with self._audited("cancel") as change:
+            if not await self._end_retry(change):
+                await self._control("cancel", change)
                 return
-        await self._control("cancel")
+        await self._wake_owner()
+        with suppress(MeshTimeout):
+            await self._wait_until_inactive(END_RETRY_S)
 
     async def pause(self) -> None:
         """Stop the run until it is resumed."""
-        await self._control("pause")
+        async with self._audited("pause") as change:
+            await self._control("pause", change)
 
     async def resume(
         self,
@@ -338,13 +336,33 @@ class RunHandle:
             budget_limit(self.id, budget := float(budget))
         if retry_failed and not (self._kind and self._kind.retries_rows):
             raise InvalidInput("retry_failed applies only to an evaluation; leave it out")
-        if prices:
-            await self._add_prices(prices)
-        await self._control("retry" if retry_failed else "resume", budget)
+        async with self._audited("resume", retry_failed=retry_failed or None) as change:
+            if prices:
+                await self._add_prices(prices)
+            await self._control("retry" if retry_failed else "resume", change, budget)
 
     async def delete(self) -> None:
         """Delete all copies of a run that is not active. Nodes that are down delete theirs when they return."""
-        await self._control("delete")
+        async with self._audited("delete") as change:
+            await self._control("delete", change)
+
+    def _audited(self, action: Action, **details: Any) -> AbstractAsyncContextManager[AuditedChange]:
+        if (record := self._mesh.state.machine.runs.get(self.id)) is not None:
+            details |= {"name": record.spec.name or None}
+        return audited(self._mesh, f"run.{action}", target=self.id, **details)
+
+    async def _end_retry(self, change: AuditedChange) -> bool:
+        """End the retry of a run that had finished, and return whether there was one."""
+        if not (self._kind and self._kind.retries_rows and await self._has_finished_before()):
+            return False
+        try:
+            await self._mesh.state.propose(EndRetry(self.id))
+        except InvalidInput as error:
+            if error.reason != Reason.NEEDS_UPGRADE:
+                raise
+            return False
+        change.has_happened = True
+        return True
 
     async def _has_finished_before(self) -> bool:
         """Return whether the run has a result. Only for a retry is that worth an error if its copies are down."""
@@ -419,9 +437,22 @@ class RunHandle:
             stored = await self._stored_status()
         return status_of(self._mesh, record, polled, stored.progress, spent, self._kind or RunTraits(), stored.pause)
 
-    async def _control(self, action: Action, budget: float | None = None) -> None:
+    async def _control(self, action: Action, change: AuditedChange, budget: float | None = None) -> None:
+        """Apply an action as a part of `change`, which a sweep shares among its members."""
+        await self._mesh.state.barrier("linearizable")
+        has_effect = budget is not None or not self._is_redundant(action)
+        if budget is not None:
+            change.details |= {"previous_budget_usd": self._record().budget, "budget_usd": budget}
         await self._mesh.state.propose(ControlRun(self.id, action, budget))
+        change.has_happened |= has_effect
         await self._wake_owner()
+
+    def _is_redundant(self, action: Action) -> bool:
+        """Return whether the run already has the status that an action would give it."""
+        record = self._record()
+        if record.status == "paused" and record.reason:  # it would resume by itself, unlike after a user's pause
+            return False
+        return record.status in _RESULTING_STATUSES.get(action, ())
 
     async def _wake_owner(self) -> None:
         with suppress(MeshError):  # best effort: the owner also checks periodically

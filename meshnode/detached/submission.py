@@ -12,11 +12,21 @@ from typing import Any
 from msgspec import to_builtins
 from msgspec.structs import replace
 
-from consensus.machines.runs import ControlRun, Copy, CreateChildRun, CreateRun, CreateSweepMember, RunSpec, sweep_of
+from consensus.machines.runs import (
+    ControlRun,
+    Copy,
+    CreateChildRun,
+    CreateRun,
+    CreateSweepMember,
+    RunSpec,
+    member_number,
+    sweep_of,
+)
 from meshnode.cluster.security.keyring import KeyRing
 from meshnode.core.fan_out import alive_peers, request_all
 from meshnode.core.logs import get_logger
 from meshnode.core.run_warnings import WARNINGS, collect_warnings, current_warnings
+from meshnode.core.server_audit import audited
 from meshnode.detached import inputs
 from meshnode.detached.children import Parent, find_parent
 from meshnode.detached.chunks import Read, read_in_thread
@@ -35,6 +45,7 @@ from meshnode.evaluation.budget_check import BUDGET_CHECKED
 from meshnode.evaluation.dataset import Examples
 from meshnode.evaluation.options import DetachedOptions, validated
 from meshnode.evaluation.pinning import PINNED
+from meshnode.evaluation.request_rows import KIND as JOB
 from meshnode.evaluation.run_writer import user_at_host
 from meshnode.evaluation.scheduler.code_view import view_for
 from meshnode.evaluation.scheduler.eligible_nodes import still_offers
@@ -156,15 +167,35 @@ class Submitter:
                 is_proposed = True
                 given = run.run_id, spec, tuple(copies), budget_usd
                 create = CreateSweepMember(*given, sweep_budget_usd) if sweep_of(run.run_id) else CreateRun(*given)
-                await self._mesh.state.propose(
-                    CreateChildRun(*given, parent.job, sweep_budget_usd) if parent else create
-                )
+                if parent:
+                    create = CreateChildRun(*given, parent.job, sweep_budget_usd)
+                await self._create(create, sweep_budget_usd)
         except BaseException as error:
             if is_proposed and isinstance(error, OutcomeUnknown):
                 raise OutcomeUnknown(f"{error}; check with `meshnode runs status {run.run_id}`") from None
             if not (is_proposed and isinstance(error, asyncio.CancelledError)):
                 await request_all(self._mesh, (one.node for one in copies), AbortUpload(run.run_id), timeout_s=ABORT_S)
             raise
+
+    async def _create(self, command: CreateRun, sweep_budget_usd: float | None) -> None:
+        """Commit a run's record, and audit it. A sweep is audited once, with its first member."""
+        spec = command.spec
+        sweep = sweep_of(command.run_id)
+        if sweep and member_number(command.run_id) > 1:
+            await self._mesh.state.propose(command)
+            return
+        async with audited(
+            self._mesh,
+            "job.submit" if spec.kind == JOB else "run.submit",
+            target=sweep or command.run_id,
+            kind="sweep" if sweep else spec.kind,
+            name=spec.name or None,
+            by=spec.by,
+            budget_usd=sweep_budget_usd if sweep else command.budget,
+            parent=self._engine.enclosing_job or None,
+        ) as change:
+            await self._mesh.state.propose(command)
+            change.has_happened = True
 
     def _destination(self, run_id: str, copy: Copy, reused: RowSource, holders: tuple[Copy, ...]) -> Destination:
         def share(limit: int) -> Awaitable[int]:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import os
 import secrets
-import shlex
 import tempfile
 from collections.abc import AsyncIterable, AsyncIterator, Callable, Mapping, Sequence
 from contextlib import suppress
@@ -20,7 +19,7 @@ from channels.text import readable
 from consensus.machines.runs import SWEEP_ID, Copy, RunRecord, RunSpec, member_id, sweep_of
 from meshnode.cluster.security.keyfile import KeyFile, make_key
 from meshnode.cluster.security.keyring import KeyRing
-from meshnode.core.audit import audit, current_user
+from meshnode.core.audit import current_user
 from meshnode.core.cleanup import uninterrupted
 from meshnode.core.logs import get_logger
 from meshnode.core.run_warnings import collect_warnings, current_warnings, listen_for_warnings, warn
@@ -54,7 +53,7 @@ from meshnode.jobs.reader import JobReader, JobResult
 from meshnode.jobs.recovery import maintain_folders
 from meshnode.jobs.replay.notes import choice_pages
 from meshnode.jobs.replay.shared_attempt import decision_parts
-from meshnode.jobs.request import DROPPED_BUDGET, JobOptions, JobRequest, Package, package
+from meshnode.jobs.request import DROPPED_BUDGET, EXPOSED_ARGUMENT, JobOptions, JobRequest, Package, package
 from meshnode.jobs.reuse import (
     FOLDER_SETTING,
     PROXY_SETTING,
@@ -71,6 +70,7 @@ from meshnode.jobs.terms import prices_part
 from meshnode.jobs.workspace import JOB_VARIABLE, remove_leftovers
 from meshnode.mesh import Mesh
 from meshnode.models.limits.run_budget import within_budget
+from meshnode.runs.titles import job_title
 from meshnode.shipping.project import project_chunks
 from meshnode.shipping.sealing import UNSEALED_WARNING, Sealer, has_settings, older_hosts
 from meshnode.storage.copies import Delta, Part, fence_of
@@ -277,6 +277,8 @@ class Jobs:
         spec = RunSpec(KIND, request.title, "", members, request.name or "", created_ms, run.settings["by"])
         older = older_hosts(self._mesh.members())
         with collect_warnings(log.warning):
+            if request.has_secret_argument:
+                warn(EXPOSED_ARGUMENT)
             if older and has_settings(request.project):
                 warn(f"{UNSEALED_WARNING}: {', '.join(older)}")
             if reused is not None and parent is None:
@@ -295,8 +297,6 @@ class Jobs:
                 parent=parent,
                 sweep_budget_usd=sweep_budget_usd,
             )
-        if self._mesh.me.role == "node":  # a client's log is its user's terminal
-            audit("job.submit", target=run.run_id, by=spec.by)
         return _as_job(await self._detached.submitted(run.run_id, KIND))
 
     async def _warn_of_reuse(self, reused: JobReader, request: JobRequest, budget_usd: float | None) -> None:
@@ -439,7 +439,8 @@ class Jobs:
     ) -> Reuse:
         """Return what `reuse` would mean for a command in a folder, with these base URLs. Raises InvalidInput."""
         job = await self._find(name, folder)
-        command = readable(shlex.join((await job.spec()).command))[:120]
+        spec = await job.spec()
+        command = job_title(spec.command, spec.argument_secrets)
         return Reuse(job.run_id, command, await self._reuse_warning(job, variables, is_in_place=is_in_place))
 
     async def _reuse_warning(self, job: JobReader, variables: Mapping[str, str], *, is_in_place: bool = False) -> str:
@@ -551,6 +552,8 @@ async def _deltas(
     sealer = Sealer(request.project, keys if is_sealed else None)
     spec = request.spec(seed=secrets.randbits(32) if reused is None else (await reused.spec()).seed)
     spec = msgspec.structs.replace(spec, values=values or {}, env=_without(spec.env, sealer.variable_names))
+    if request.submitters_secrets:
+        spec = msgspec.structs.replace(spec, hidden=request.submitters_secrets)
     yield Delta(
         parts=[json_part(parts.SPEC, spec), json_part(parts.STATE, JobState(warnings=list(current_warnings())))]
     )

@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
 
 from consensus.machines.runs import ACTIVE, Action, RunRecord
+from meshnode.core.server_audit import AuditedChange
 from meshnode.detached.api import RunHandle
 from meshnode.detached.earlier_formats import change_budget_of_done_job
 from meshnode.detached.follow_up import resume_covered_runs
@@ -65,7 +66,7 @@ class JobHandle(RunHandle):
             return MeshError(str(error))  # unlike other runs, a job also pauses itself for other causes
         return error
 
-    async def _control(self, action: Action, budget: float | None = None) -> None:
+    async def _control(self, action: Action, change: AuditedChange, budget: float | None = None) -> None:
         if budget is not None:
             await self._mesh.state.barrier("linearizable")
         is_restart = budget is not None and self.status == "running" and (await self.stored.state()).is_running
@@ -77,7 +78,7 @@ class JobHandle(RunHandle):
                     f"job {self.id} has no budget to change; resume one of its runs with a budget instead"
                 )
             await change_budget_of_done_job(self._mesh, self.id, before, budget)
-        await super()._control(action, budget)
+        await super()._control(action, change, budget)
         if budget is not None and self._mesh.state.machine.runs.unfinished_children(self.id):
             await resume_covered_runs(self._mesh)
 

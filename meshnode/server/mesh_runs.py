@@ -13,9 +13,11 @@ import msgspec
 from consensus.machines.runs import RunRecord
 from meshnode.core.audit import current_user
 from meshnode.core.fan_out import request_all
+from meshnode.core.server_audit import audit_on_server
 from meshnode.detached.status import catch_up
 from meshnode.errors import InvalidInput, MeshError, Unreachable
 from meshnode.mesh import Request
+from meshnode.runs.titles import shown_program
 from meshnode.server.node_protocol import ServedNode
 from meshnode.server.responses import to_json
 from meshnode.storage.copies import PRUNED, fence_of
@@ -101,7 +103,7 @@ class MeshRuns:
             if (record := records.get(run)) is None or record.status != "deleted":
                 preferred = [*holders[run], *([newest[run].node] if run in newest else ()), *found]
                 node = next(one for one in preferred if one in found)
-                runs.append({**_with_status(found[node], record), "node": node, "node_name": names.get(node)})
+                runs.append({**_for_display(found[node], record), "node": node, "node_name": names.get(node)})
         ordered = sorted(runs, key=lambda run: (run["created"], run["run_id"]), reverse=True)
         return ordered[: int(params.get("limit", 100))]  # validated by the local query
 
@@ -171,13 +173,13 @@ class MeshRuns:
         for holder in _holders(record):
             with suppress(MeshError):
                 response = await self._query_node(holder, query, params)
-                return to_json(_with_status(msgspec.json.decode(response), record)) if has_status else response
+                return to_json(_for_display(msgspec.json.decode(response), record)) if has_status else response
         # Other nodes may share a holder's database. An unlisted copy may be stale, so it reports its own status.
         try:
             if not has_status:
                 return await self._query_any(query, params, node)
             response, _ = await self._query_newest(query, params, node)
-            return response
+            return to_json(_for_display(msgspec.json.decode(response), None))
         except InvalidInput:
             if record is None and (problem := self._mesh.state.freshness.problem):
                 raise Unreachable(f"no reachable node has run {run}, and {problem}") from None
@@ -261,6 +263,7 @@ class MeshRuns:
         if found.form != "upload":
             raise InvalidInput(f"run {run_id} is not a broken upload; see `meshnode runs status {run_id}`")
         await self._node.detached.submitter.discard(run_id)
+        await audit_on_server(self._mesh, "run.delete", target=run_id)
         return run_id
 
     async def _query_newest(self, query: str, params: Mapping[str, str], hint: str) -> tuple[bytes, NewestCopy | None]:
@@ -328,8 +331,12 @@ def _differ(copies: Collection[Mapping[str, Any]]) -> bool:
     return len({(one["state"], one.get("score")) for one in copies}) > 1
 
 
-def _with_status(run: dict[str, Any], record: RunRecord | None) -> dict[str, Any]:
-    """Take a detached run's status from its record, since a copy does not know whether its owner is alive."""
+def _for_display(run: dict[str, Any], record: RunRecord | None) -> dict[str, Any]:
+    """Redact a run's program, and take a detached run's status from its record.
+
+    A copy does not know whether its owner is alive.
+    """
+    run = {**run, "program": shown_program(run["kind"], run["program"])}
     if record is None:
         return run
     summary = {**(run.get("summary") or {}), MESH_STATUS: record.status}

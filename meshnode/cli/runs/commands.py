@@ -32,6 +32,7 @@ from meshnode.cli.optimize.report import print_trials
 from meshnode.cli.optimize.selection_report import print_sizes
 from meshnode.cli.runs import control as run_control
 from meshnode.cli.runs.lookup import NotOneRun, broken_uploads, detached_statuses, load_run, newest_runs
+from meshnode.cli.runs.prune_audit import audit_pruned
 from meshnode.cli.runs.rescore import rescore
 from meshnode.cli.runs.resume_hint import print_continuation
 from meshnode.core.host.saved_mesh import load_saved_mesh
@@ -219,6 +220,7 @@ def prune(older_than: float | None, max_size: str | None, dry_run: bool, url: st
     """Delete old runs with their rows and files. Unfinished jobs stay."""
     from pydantic import ByteSize, TypeAdapter, ValidationError
 
+    from meshnode.runs import title_of
     from meshnode.storage.pruning import prune as forget
 
     if older_than is None and max_size is None:
@@ -234,17 +236,22 @@ def prune(older_than: float | None, max_size: str | None, dry_run: bool, url: st
         statuses |= dict.fromkeys(uploads, "failed")
         deleted = forget(store, older_than_s=age_s, max_bytes=most, dry=True, statuses=statuses)
         if not dry_run:
-            for run, _ in deleted:
-                if run.run_id in uploads:  # it has no record through which its other copy would be deleted
-                    post(uploads[run.run_id], f"/data/runs/{run.run_id}/discard")
-                else:
-                    store.delete_run(run.run_id)
+            pruned: list[Run] = []
+            try:
+                for run, _ in deleted:
+                    if run.run_id in uploads:  # it has no record through which its other copy would be deleted
+                        post(uploads[run.run_id], f"/data/runs/{run.run_id}/discard")
+                    else:
+                        store.delete_run(run.run_id)
+                        pruned.append(run)
+            finally:
+                audit_pruned(pruned)
             store.shrink()
     if as_json:
         print_json([{**_plain(run), "bytes": size} for run, size in deleted])
         return
     if deleted:
-        rows = ((run.run_id, run.program, _when(run.created), f"{size / 1e6:.1f}") for run, size in deleted)
+        rows = ((run.run_id, title_of(run), _when(run.created), f"{size / 1e6:.1f}") for run, size in deleted)
         print_table(("run", "program", "began", "#MB"), rows)
     print_status(
         f"{'would delete' if dry_run else 'deleted'} {counted(len(deleted), 'run')}, "

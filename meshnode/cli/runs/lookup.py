@@ -136,7 +136,7 @@ def _shares_run_store(member: LocalNode) -> bool:
 def detached_statuses() -> dict[str, str]:
     """Return the statuses of the detached runs in the meshes of this machine's nodes, by id."""
     statuses: dict[str, str] = {}
-    for node in _local_meshes().values():
+    for node in local_meshes().values():
         with suppress(MeshError):
             statuses |= {one["run"]: one["status"] for one in get(node, "/detached-runs", timeout_s=60.0)}
     return statuses
@@ -147,7 +147,7 @@ def broken_uploads(store: Runs, statuses: Mapping[str, str]) -> dict[str, LocalN
     from meshnode.storage.pruning import EVERY_RUN
     from meshnode.storage.runs import MESH
 
-    nodes, found = _local_meshes(), {}
+    nodes, found = local_meshes(), {}
     for run in store.list_runs(limit=EVERY_RUN) if nodes else ():
         node = nodes.get(run.settings.get(MESH, ""))
         if node is not None and run.settings.get("detached") and run.state == "running" and run.run_id not in statuses:
@@ -157,5 +157,6 @@ def broken_uploads(store: Runs, statuses: Mapping[str, str]) -> dict[str, LocalN
     return found
 
 
-def _local_meshes() -> dict[str | None, LocalNode]:
+def local_meshes() -> dict[str | None, LocalNode]:
+    """Return a running node of this machine for each mesh id."""
     return {one.mesh_id: one for one in running()}

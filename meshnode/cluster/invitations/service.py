@@ -17,6 +17,7 @@ from meshnode.core.addresses import has_port, is_loopback, join_address, split_a
 from meshnode.core.audit import Actor, RejectionLog, acting_as, audit, current_actor
 from meshnode.core.fan_out import request_all
 from meshnode.core.node_identity import Identity
+from meshnode.core.server_audit import audit_on_server
 from meshnode.errors import InvalidInput, MeshError, UnknownMethod, Unreachable
 from meshnode.mesh import Caller, Member, Mesh, Request
 
@@ -135,7 +136,9 @@ async def create_invitation(
         invitation, token = await mesh.request(issuer.node_id, request, timeout_s=TIMEOUT_S)
     except UnknownMethod:
         raise InvalidInput(f"{issuer.name} runs an earlier release, which has no invitations; upgrade it") from None
-    audit("invitation.create", target=invitation.id, issuer=issuer.name, expires_in_s=expires_in_s)
+    await audit_on_server(
+        mesh, "invitation.create", target=invitation.id, issuer=issuer.name, expires_in_s=expires_in_s
+    )
     return issuer, invitation, token
 
 
@@ -155,7 +158,7 @@ async def revoke_invitation(mesh: Mesh, invitation_id: str) -> None:
         failures = (error for error in responses.errors.values() if not isinstance(error, UnknownMethod))
         missing = f"no reachable node has an open invitation {invitation_id!r}; see `meshnode invite --list`"
         raise next(failures, InvalidInput(missing))
-    audit("invitation.revoke", target=invitation_id)
+    await audit_on_server(mesh, "invitation.revoke", target=invitation_id)
 
 
 def _live_nodes(mesh: Mesh) -> list[Member]:

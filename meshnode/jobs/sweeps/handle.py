@@ -5,12 +5,14 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import Awaitable, Callable, Collection, Sequence
+from contextlib import AbstractAsyncContextManager
 from functools import partial
 from pathlib import Path
 from typing import TypeVar, cast
 
 from consensus.machines.ledger import NANO
-from consensus.machines.runs import ACTIVE, UNFINISHED, RunRecord, Status, member_id, member_number
+from consensus.machines.runs import ACTIVE, UNFINISHED, Action, RunRecord, Status, member_id, member_number
+from meshnode.core.server_audit import AuditedChange, audited
 from meshnode.detached.api import DetachedRuns
 from meshnode.detached.follow_up import resume_covered_runs
 from meshnode.detached.messages import LiveProgress
@@ -20,6 +22,7 @@ from meshnode.errors import InvalidInput, MeshError, MeshTimeout
 from meshnode.evaluation.results import Spent
 from meshnode.evaluation.spending import spent_by_run
 from meshnode.jobs.handle import JobHandle
+from meshnode.jobs.sweeps.grid import hide_in_values
 from meshnode.jobs.sweeps.reports import MemberReport, collect_reports, report_of
 from meshnode.jobs.sweeps.table import SweepMember, SweepStatus
 from meshnode.jobs.terms import Prices
@@ -73,7 +76,7 @@ class SweepHandle:
             run=self.id,
             name=records[0].spec.name if records else "",
             status=status,
-            budget=self._mesh.state.machine.ledger.budget(account_of_run(self.id)) / NANO or None,
+            budget=self._budget_usd(),
             spent_usd=sum(one.cost_usd or 0.0 for one in members),
             names=list(dict.fromkeys(name for one in members for name in one.values)),
             members=members,
@@ -99,22 +102,26 @@ class SweepHandle:
 
     async def cancel(self) -> None:
         """Cancel the unfinished members permanently. A submission in flight then ends."""
-        await self._stop(JobHandle.cancel)
+        await self._stop("cancel")
 
     async def pause(self) -> None:
         """Stop the unfinished members until they are resumed, including those that are still being submitted."""
-        await self._stop(JobHandle.pause)
+        await self._stop("pause")
 
     async def resume(self, *, budget_usd: float | None = None, prices: Prices | None = None) -> None:
         """Continue the paused and failed members. budget_usd: a new total for the sweep, including what is spent."""
         await self._mesh.state.barrier("linearizable")
         if all(one.status in ("done", "cancelled") and not self._has_children(one) for one in self.jobs):
             raise InvalidInput(f"each member of {self.id} is done or cancelled; submit it again with --reuse {self.id}")
-        if budget_usd is not None:
-            if not self._mesh.state.machine.ledger.budget(account_of_run(self.id)):
-                raise InvalidInput(f"{self.id} has no budget to change; submit it again with --reuse and --budget-usd")
-            await commit_limit(self._mesh.state, budget_limit(self.id, budget_usd))
-        await self._control(("paused", "failed"), lambda job: job.resume(prices=prices), self.jobs)
+        previous_usd = self._budget_usd()
+        if budget_usd is not None and previous_usd is None:
+            raise InvalidInput(f"{self.id} has no budget to change; submit it again with --reuse and --budget-usd")
+        async with self._audited("resume") as change:
+            if budget_usd is not None:
+                change.details |= {"previous_budget_usd": previous_usd, "budget_usd": float(budget_usd)}
+                await commit_limit(self._mesh.state, budget_limit(self.id, budget_usd))
+                change.has_happened = True
+            await self._control(("paused", "failed"), "resume", change, self.jobs, prices)
         if budget_usd is not None and any(map(self._has_children, self.jobs)):
             await resume_covered_runs(self._mesh)
 
@@ -126,7 +133,15 @@ class SweepHandle:
         if missing := self._missing():  # the first of them may be half uploaded
             total = self._records()[0].spec.total
             await self._detached.submitter.discard(member_id(self.id, total - missing + 1, total))
-        await self._control(_PRECEDENCE, JobHandle.delete, self.jobs)
+        async with self._audited("delete") as change:
+            await self._control(_PRECEDENCE, "delete", change, self.jobs)
+
+    def _audited(self, action: Action) -> AbstractAsyncContextManager[AuditedChange]:
+        name = next((one.spec.name for one in self._records()), "")
+        return audited(self._mesh, f"run.{action}", target=self.id, name=name or None)
+
+    def _budget_usd(self) -> float | None:
+        return self._mesh.state.machine.ledger.budget(account_of_run(self.id)) / NANO or None
 
     def _records(self) -> list[RunRecord]:
         """Return the members' records, including the deleted ones, in order."""
@@ -164,25 +179,33 @@ class SweepHandle:
             raise MeshTimeout(f"{self.id} has not ended after {timeout_s:g} s; it continues") from None
         await _for_each(self.jobs, JobHandle._wait_until_stopped)
 
-    async def _stop(self, act: Callable[[JobHandle], Awaitable[None]]) -> None:
+    async def _stop(self, action: Action) -> None:
         """Apply an action to the members so far, and to each further one until the submission has ended."""
         seen: set[str] = set()
-        while True:
-            await self._mesh.state.barrier("linearizable")
-            is_submitting = await self._is_submitting()
-            jobs = [one for one in self.jobs if one.id not in seen]
-            seen.update(one.id for one in jobs)
-            await self._control(UNFINISHED, act, jobs[::-1])  # so that no queued one gets a freed slot
-            if not is_submitting:
-                return
-            await asyncio.sleep(SUBMISSION_POLL_S)
+        async with self._audited(action) as change:
+            while True:
+                await self._mesh.state.barrier("linearizable")
+                is_submitting = await self._is_submitting()
+                jobs = [one for one in self.jobs if one.id not in seen]
+                seen.update(one.id for one in jobs)
+                await self._control(UNFINISHED, action, change, jobs[::-1])  # so that no queued one gets a freed slot
+                if not is_submitting:
+                    return
+                await asyncio.sleep(SUBMISSION_POLL_S)
 
     async def _control(
-        self, statuses: Collection[str], act: Callable[[JobHandle], Awaitable[None]], jobs: list[JobHandle]
+        self,
+        statuses: Collection[str],
+        action: Action,
+        change: AuditedChange,
+        jobs: list[JobHandle],
+        prices: Prices | None = None,
     ) -> None:
         async def control(job: JobHandle) -> None:
             try:
-                await act(job)
+                if prices:
+                    await job._add_prices(prices)
+                await job._control(action, change)
             except InvalidInput:
                 await self._mesh.state.barrier("linearizable")
                 if job.status in statuses:  # otherwise it has changed meanwhile
@@ -220,7 +243,7 @@ class SweepHandle:
             status=status.status,
             reason=status.reason or report.warning,
             cost_usd=0.0 if spent is None and report.is_free else cost,
-            values=report.values,
+            values=hide_in_values(report.values),  # a node of an earlier release reports them unredacted
             score=report.score if is_done else None,
             score_from=report.score_from if is_done else "",
             seconds=report.seconds,

@@ -13,6 +13,7 @@ import msgspec
 
 from meshnode.backup.collect import Backups
 from meshnode.cluster.membership.service import Membership
+from meshnode.core.server_audit import serve_audit_records
 from meshnode.detached.api import DetachedRuns
 from meshnode.detached.children import pause_job
 from meshnode.detached.execution import Engine
@@ -82,6 +83,7 @@ class Assembly:
             scope=self.run_scope,
         )
         demos.serve()
+        serve_audit_records(self.mesh)
         Backups(self.mesh, lambda: membership.mesh_id or "", config.data_dir).serve()
         controllers = None if config.role == "client" else Controllers(self.mesh, config.controllers, config.data_dir)
         lm_cache = self._lm_cache()

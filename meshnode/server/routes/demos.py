@@ -21,6 +21,7 @@ from starlette.routing import Route
 from meshnode.core.fan_out import alive_peers, request_all
 from meshnode.core.run_warnings import HEADER, WARNINGS
 from meshnode.core.serialization import pack
+from meshnode.core.server_audit import audit_on_server
 from meshnode.errors import BudgetUsedUp, InvalidInput, MeshError
 from meshnode.gateway.http.request_body import parse_body
 from meshnode.optimization.demos import SelectDemos, SelectionUpdate
@@ -93,7 +94,10 @@ async def cancel_selection(request: Request) -> Response:
     """Stop an attached selection, and respond with whether there was one."""
     mesh, body = node_of(request).mesh, await parse_body(request, _CancelBody, 1024)
     responses = await request_all(mesh, alive_peers(mesh), CancelSelection(body.run), timeout_s=REQUEST_TIMEOUT_S)
-    return json_response({"run": body.run, "cancelled": any(responses.replies.values())})
+    is_canceled = any(responses.replies.values())
+    if is_canceled:
+        await audit_on_server(mesh, "run.cancel", target=body.run)
+    return json_response({"run": body.run, "cancelled": is_canceled})
 
 
 def _steps(node: ServedNode, body: msgspec.Struct, warnings: list[str] | None) -> AsyncIterator[SelectionUpdate]:

@@ -12,6 +12,7 @@ GET /data/runs/RUN/search?text=…      the indexes of the rows that contain the
 GET /data/runs/RUN/beside/OTHER       a comparison of two runs
 GET /data/runs/RUN/records?kind=…     a page in the store's own format, for the command line and Python
 POST /data/runs/RUN/discard           delete what an interrupted submission has left
+POST /data/pruned-runs                audit {"runs": [ID…]}, which `runs prune` has deleted from this machine's store
 
 `node` optionally names the id of the node that stores the run. Row queries accept `trial`, a trial number.
 """
@@ -20,18 +21,26 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 
+import msgspec
 from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
+from meshnode.core.server_audit import audit_on_server
 from meshnode.detached.status import node_name
 from meshnode.evaluation.active_runs import wait_for_end
+from meshnode.gateway.http.request_body import parse_body
 from meshnode.server.machine_owner import is_from_owner
 from meshnode.server.mesh_runs import MeshRuns
 from meshnode.server.node_protocol import ServedNode
 from meshnode.server.responses import json_response
 
 END_WAIT_S = 2.0
+MAX_BODY_BYTES = 128 << 10
+
+
+class _PrunedRuns(msgspec.Struct, forbid_unknown_fields=True):
+    runs: list[str]
 
 
 class RunRoutes:
@@ -50,6 +59,7 @@ class RunRoutes:
             Route("/data/runs/{run}", self._handler("run")),
             Route("/data/runs/{run}/resolve", self._resolve),
             Route("/data/runs/{run}/discard", self._discard, methods=["POST"]),
+            Route("/data/pruned-runs", self._audit_pruned, methods=["POST"]),
             Route("/data/runs/{run}/end", self._end),
             Route("/data/runs/{run}/beside/{other}", self._handler("beside")),
             *(Route(f"/data/runs/{{run}}/{name}", self._handler(name)) for name in parts),
@@ -76,6 +86,12 @@ class RunRoutes:
     async def _discard(self, request: Request) -> Response:
         run = await (await self._runs_for(request)).discard_upload(request.path_params["run"])
         return json_response({"run": run, "status": "deleted"})
+
+    async def _audit_pruned(self, request: Request) -> Response:
+        body = await parse_body(request, _PrunedRuns, MAX_BODY_BYTES)
+        for run in body.runs:
+            await audit_on_server(self._mesh, "run.prune", target=run)
+        return json_response({"audited": len(body.runs)})
 
     def _handler(self, query: str) -> Callable[[Request], Awaitable[Response]]:
         async def handle(request: Request) -> Response:

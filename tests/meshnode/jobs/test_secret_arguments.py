@@ -1,0 +1,96 @@
+"""A secret in a job's arguments reaches the job, and is shown nowhere."""
+
+import asyncio
+import json
+import shlex
+
+import httpx
+import pytest
+
+from meshnode.cli.jobs.commands import _upload
+from meshnode.core.host.node_registry import LocalNode
+from meshnode.core.text.redaction import hide_in_arguments
+from meshnode.jobs.request import EXPOSED_ARGUMENT, JobRequest, package
+from meshnode.runs.titles import job_title, shown_program
+from tests.meshnode.jobs.test_jobs import lab, log_of  # noqa: F401 - lab is a fixture
+
+KEY, PLAIN = "sk-proj-MadeUp0123456789abcdefghijklmn", "MadeUp42plainValue"
+ECHO = "import sys; print(*sys.argv[1:]); open('seen.txt', 'w').write(' '.join(sys.argv[1:]))"
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        f"x.py {KEY}",
+        f"x.py --api-key {PLAIN}",
+        f"x.py --hf_token={PLAIN}",
+        f"x.py --key {PLAIN} --n 3",
+        "x.py --password MadeUp",
+        "x.py --password 'a MadeUp b'",
+        f"x.py model.api_key={PLAIN}",
+        f"x.py --model-args model=small,api_key={PLAIN}",
+        f"x.py --db postgresql://me:{PLAIN}@db/x",
+        f"curl -H 'Authorization: Bearer {PLAIN}'",
+        f"sh -c 'SEARCH_KEY={PLAIN} run --token {PLAIN}'",
+        f"x.py {'a' * 90} postgresql://me:{PLAIN}@db/x",
+    ],
+)
+def test_a_title_has_no_secret_also_if_an_earlier_release_stored_it(line):
+    words = shlex.split(line)
+    title = job_title(words)
+    assert "MadeUp" not in title + shown_program("job", shlex.join(words)[:119] + "…" * (len(line) > 120))
+    assert shown_program("job", title) == title
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "--max-tokens 100 --max-token 10000000 --tokenizer meta-llama/Llama-3-8B",
+        "--revision 9fceb02d0ae598e95dc970b74767f19372d61af8 --cache-key 9fceb02d0ae598e95dc970b7",
+        "--api-key-file /run/keys/a1 --credentials service-account-1.json --private-key ~/.ssh/id_ed25519",
+        "--label-key gold_answer --key f1_macro --mask-token <|mask|> --api-key EMPTY --secret HF_TOKEN",
+        "--ask-password --verbose --token $HF_TOKEN --base http://localhost:8000/v1",
+    ],
+)
+def test_ordinary_arguments_stay(line):
+    assert hide_in_arguments(line.split()) == line.split()
+    assert shown_program("job", line) == line
+
+
+async def responses(node, run):
+    paths = ["/data/runs?whole", "/detached-runs", f"/jobs/{run}", f"/jobs/{run}/log"]
+    paths += [f"/data/runs/{run}", f"/data/runs/{run}/records"]
+    async with httpx.AsyncClient(base_url=f"http://{node.ready['http']}") as client:
+        return "".join([(await client.get(path)).raise_for_status().text for path in paths])
+
+
+@pytest.mark.parametrize("is_earlier_release", [False, True])
+async def test_the_job_gets_its_secrets_and_readers_do_not(lab, monkeypatch, is_earlier_release):  # noqa: F811
+    node = await lab.start("a", http=True)
+    monkeypatch.setenv("MESHNODE_RUNS", node.detached.store.url)
+    if is_earlier_release:
+        monkeypatch.setattr(JobRequest, "title", property(lambda request: shlex.join(request.command)))
+    job = await lab.submit(node, ECHO, KEY, "--token", PLAIN, "--n", "3")
+    assert (await job.wait()).warnings.count(EXPOSED_ARGUMENT) == 1
+    assert (await job.download(lab.folder / "out"))["seen.txt"].read_text() == f"{KEY} --token {PLAIN} --n 3"
+    assert await log_of(job) == "[hidden] --token [hidden] --n 3\n"
+    assert "MadeUp" not in await responses(node, job.id)
+    assert "MadeUp" not in (await node.jobs.check_reuse(job.id, "", {})).command
+    assert (b"MadeUp" in node.mesh.state.machine.runs.dump()) == is_earlier_release
+
+
+async def test_a_sweep_hides_values_that_only_the_submitter_knows_as_secrets(lab, monkeypatch):  # noqa: F811
+    node = await lab.start("a", http=True)
+    (lab.folder / "project/job.py").write_text(ECHO)
+    with monkeypatch.context() as shell:
+        shell.setenv("SEARCH_API_KEY", PLAIN)
+        packed = package(["job.py", "{v}"], lab.folder / "project", {"each": {"v": [PLAIN, KEY, "small"]}})
+    assert packed.warnings.count(EXPOSED_ARGUMENT) == 1
+    submitted = await asyncio.to_thread(_upload, packed, LocalNode(node.ready["http"], node.token))
+    sweep = await node.jobs.get_sweep(submitted["run"])
+    table = await sweep.wait()
+    assert [one.values["v"] for one in table.members] == ["[hidden]", "[hidden]", "small"]
+    assert [await log_of(one) for one in sweep.jobs] == ["[hidden]\n", "[hidden]\n", "small\n"]
+    assert (await sweep.jobs[0].download(lab.folder / "out"))["seen.txt"].read_text() == PLAIN
+    assert "MadeUp" not in json.dumps(submitted)
+    assert b"MadeUp" not in node.mesh.state.machine.runs.dump()
