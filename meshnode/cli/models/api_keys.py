@@ -86,6 +86,8 @@ def revoke(name: str, node: MeshConnection, as_json: bool) -> None:
         print_status(f"revoked the key of {revoked['name']}")
     if names := ", ".join(revoked.get("unreached", ())):
         print_status(f"warning: could not reach {names}; the key may work there until the mesh is connected again")
+    if warning := revoked.get("warning"):
+        print_status(f"warning: {warning}")
 
 
 @key.command()

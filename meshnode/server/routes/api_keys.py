@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
+from contextlib import suppress
 from datetime import UTC, datetime
 from typing import Any, Literal
 
@@ -13,9 +14,10 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from consensus.machines.api_keys import AddKey, ApiKey, Command, RevokeKey
-from meshnode.core.audit import audit
+from consensus.machines.runs import RunRecord, sweep_of
+from meshnode.core.server_audit import audit_on_server
 from meshnode.core.text.suggestions import did_you_mean
-from meshnode.errors import InvalidInput, OutcomeUnknown
+from meshnode.errors import InvalidInput, MeshError, OutcomeUnknown
 from meshnode.gateway.api_key import new_key
 from meshnode.gateway.authentication import new_personal_key
 from meshnode.gateway.http.request_body import parse_body
@@ -27,8 +29,10 @@ from meshnode.server.persistence_warning import persistence_warning
 from meshnode.server.responses import json_response
 from meshnode.server.routes import node_of
 from meshnode.server.unreached_nodes import unreached_nodes
+from meshnode.storage.runs import user_in
 
 MAX_BODY_BYTES = 32 * 1024
+BARRIER_S = 2.0
 
 
 class AddKeyBody(msgspec.Struct, forbid_unknown_fields=True):
@@ -74,10 +78,22 @@ async def add_key(request: Request) -> Response:
 
 
 async def revoke_key(request: Request) -> Response:
-    """Revoke a personal key on all nodes. `unreached` names those that may still accept it."""
+    """Revoke a personal key on all nodes. `unreached` names those that may still accept it.
+
+    `runs` lists the user's unfinished runs, which do not depend on the key.
+    """
     node, name = node_of(request), (await parse_body(request, RevokeKeyBody, MAX_BODY_BYTES)).name
     revoked = await _commit(node, "key.revoke", name, RevokeKey(name))
-    return json_response({**revoked, "unreached": await unreached_nodes(node.mesh)})
+    unreached = await unreached_nodes(node.mesh)
+    with suppress(MeshError):  # the key is revoked all the same
+        await node.mesh.state.barrier("linearizable", BARRIER_S)
+    records = [one for one in node.mesh.state.machine.runs.unfinished() if user_in(one.spec.by).lower() == name.lower()]
+    records.sort(key=lambda one: (one.spec.created_ms, one.run_id))
+    runs = [{"run": one.run_id, "name": one.spec.name, "kind": one.spec.kind, "status": one.status} for one in records]
+    response = {**revoked, "unreached": unreached, "runs": runs}
+    if records:
+        response["warning"] = _unfinished_runs_warning(revoked["name"], records)
+    return json_response(response)
 
 
 async def change_shared_key(request: Request) -> Response:
@@ -95,7 +111,7 @@ async def _commit(node: ServedNode, action: str, user: str, command: Command) ->
     try:
         key = await state.propose(command)
     except OutcomeUnknown:
-        audit(action, target=user, outcome="unknown")
+        await audit_on_server(node.mesh, action, target=user, outcome="unknown")
         raise
     except InvalidInput as error:
         if error.reason != Reason.NEEDS_UPGRADE:
@@ -109,8 +125,22 @@ async def _commit(node: ServedNode, action: str, user: str, command: Command) ->
     assert isinstance(key, ApiKey), "a key command must return the key's record"
     described = _describe(key)
     recorded = ("expires", "models", "programs", "read")
-    audit(action, target=key.user, **{name: value for name, value in described.items() if name in recorded})
+    details = {name: value for name, value in described.items() if name in recorded}
+    await audit_on_server(node.mesh, action, target=key.user, **details)
     return described
+
+
+def _unfinished_runs_warning(user: str, records: list[RunRecord]) -> str:
+    """Name the runs that a revocation does not stop. A sweep stands for its members."""
+    labels: dict[str, dict[str, None]] = {}
+    for record in records:
+        run = sweep_of(record.run_id) or record.run_id
+        labels.setdefault(run, {}).update(dict.fromkeys(filter(None, (record.spec.name, record.status))))
+    listed = ", ".join(f"{run} ({', '.join(label)})" for run, label in labels.items())
+    return (
+        f"{user} has unfinished runs, which need no key: {listed}; they continue to run and spend, a paused one once "
+        "it resumes; stop each with `meshnode runs cancel RUN`"
+    )
 
 
 def _describe(key: ApiKey) -> dict[str, Any]:
