@@ -9,7 +9,7 @@ from starlette.responses import Response, StreamingResponse
 
 from meshnode.backup.collect import Backups
 from meshnode.backup.records import SIGNATURE, End, Record, RecordEncoder
-from meshnode.core.audit import audit
+from meshnode.core.server_audit import audit_on_server
 from meshnode.core.text.redaction import hide_in_text
 from meshnode.errors import MeshError
 from meshnode.server.access_rules import AccessRoute
@@ -25,7 +25,7 @@ async def take_backup(request: Request) -> Response:
     warnings = [] if node.config.variables_url is None else [_EXTERNAL_VARIABLES]
     records = Backups(node.mesh, lambda: mesh_id, node.config.data_dir).take(node.status()["term"], warnings)
     header = await anext(records)  # so that a mesh without a leader gets an error response
-    audit("backup.take", target=mesh_id)
+    await audit_on_server(node.mesh, "backup.take", target=mesh_id)
     return StreamingResponse(_encode(header, records), media_type="application/octet-stream")
 
 
