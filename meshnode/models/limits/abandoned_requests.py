@@ -8,23 +8,18 @@ so it is only read a little longer.
 from __future__ import annotations
 
 import asyncio
-import re
 from collections.abc import Coroutine
 from typing import Any
 
 from meshnode.models.endpoints.billable import may_be_billed
 from meshnode.models.request_types import Answer
 from meshnode.models.responses.stream import ResponseStream
+from meshnode.models.responses.token_usage import generated_tokens
 
 FINISH_S = 300.0
 STREAM_FINISH_S = 30.0  # for the first token, and again for the rest
 STREAM_FINISH_TOKENS = 1000
 MAX_REQUESTS = 512  # each holds a connection; beyond this, the oldest is aborted
-_BYTES_PER_TOKEN = 4
-#: Generated text in any format. Few servers report a running count, and an event may hold dozens of tokens.
-_GENERATED = re.compile(
-    rb'"(?:text|content|delta|thinking|reasoning\w*|arguments|partial_json|input|response)":\s*"((?:[^"\\]|\\.)++)"'
-)
 
 
 class AbandonedRequests:
@@ -90,7 +85,7 @@ async def _read_to_usage(stream: ResponseStream) -> None:
     try:
         async for chunk in stream:
             new_part = chunk.partition(b'.done"')[0]  # the Responses API repeats its text at the end
-            tokens += sum(max(1, len(text) // _BYTES_PER_TOKEN) for text in _GENERATED.findall(new_part))
+            tokens += generated_tokens(new_part)
             if tokens >= STREAM_FINISH_TOKENS:
                 break
     finally:

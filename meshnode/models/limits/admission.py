@@ -27,6 +27,7 @@ from meshnode.models.request_types import Call
 from meshnode.programs.tasks.model_requests import clock_stopped
 
 LEASE_WAIT_S = 1.0
+_ESTIMATE_MARGIN = 1.1  # on a long prompt's estimated tokens, for the part that is new
 MAX_CALLERS = 256  # whose traffic an endpoint remembers
 
 
@@ -44,9 +45,11 @@ class AdmittedRequest(msgspec.Struct):
     traffic: Traffic | None = None  # that of its caller, if it reserves money
     sizing: OutputSizing | None = None
     risk: Risk = "none"
-    estimate: int = 0  # the reservation without the learned excess
+    estimate: int = 0  # the highest cost that the request itself indicates
+    excess: int = 0  # learned from similar requests, and reserved on top of that
     slot: str | None = None  # the account in which it holds a slot for unbounded requests
     unreserved: int = 0  # its part of `Traffic.unreserved` while it is in flight
+    sent_s: float = 0.0
 
     @property
     def lowered_to(self) -> int | None:
@@ -132,9 +135,9 @@ class AdmissionControl:
         if admission.budgets and reservations is not None:
             admission.risk = reservations.risk(profile)
             admission.estimate = reservations.estimate(profile)
-            excess = reservations.excess(now_s, admission.risk)
-            charge.money = admission.estimate + excess
-            charge.if_lost = reservations.if_lost(profile, admission.estimate) + excess
+            admission.excess = reservations.excess(now_s, admission.risk)
+            charge.money = admission.estimate + admission.excess
+            charge.if_lost = reservations.if_lost(profile, admission.estimate) + admission.excess
             if profile is admission.asked:
                 charge.unlowered = charge.money
 
@@ -170,7 +173,7 @@ class AdmissionControl:
             with clock_stopped(call.origin.mark), marked_held() if call.may_wait else nullcontext():
                 waiting = self._wait(call, admission)
                 await (waiting if call.may_wait else _briefly(waiting))
-            admission.unreserved = charge.unlowered - charge.money
+            admission.unreserved = max(0, charge.unlowered - charge.money)
         finally:
             traffic.waiting -= 1
             traffic.unreserved += admission.unreserved - worst_case
@@ -183,7 +186,6 @@ class AdmissionControl:
         if profile.is_background or not (call.may_lower_output and has_output_limit_field(call, profile)):
             return None
         return OutputSizing(
-            profile,
             self.reservations,
             admission.traffic,
             accepted=least_output(call),
@@ -216,7 +218,7 @@ class AdmissionControl:
                     self._release_slot(admission)
                     if call.origin.run:
                         await self._limits.require_active(call.origin)
-                    if not self._lower_ceiling(admission):
+                    if not (self._refit_long_prompt(admission) or self._lower_ceiling(admission)):
                         raise
 
     async def _gather(self, admission: AdmittedRequest) -> None:
@@ -230,17 +232,49 @@ class AdmissionControl:
             sizing.traffic.gather_s = 0.0
 
     def _fit(self, admission: AdmittedRequest) -> None:
-        """Set a request's charge for the output limit that its budgets allow now."""
-        asked = admission.asked
+        """Set a request's charge for the size of its prompt and the output limit that its budgets allow now."""
+        charge = admission.charge
         sizing = admission.sizing
-        self._set_charge(admission, asked)
-        if sizing is None or (sizing.ceiling is None and self._is_ample(admission)):
+        if admission.asked.text_tokens is not None:
+            admission.asked = msgspec.structs.replace(admission.asked, text_tokens=None)
+        self._set_charge(admission, admission.asked)
+        if self._is_ample(admission) and (sizing is None or sizing.ceiling is None):
             return
-        rooms = self._limits.rooms(admission.charge.accounts)
-        longest = self.estimator.longest_output(asked) // asked.choices
-        tokens = sizing.limit(rooms, longest, admission.charge.money - admission.estimate) if rooms else longest
-        if tokens < longest:
-            self._set_charge(admission, msgspec.structs.replace(asked, max_output=tokens))
+        rooms = self._limits.rooms(charge.accounts)
+        if not rooms:
+            return
+        left = min(room.left for room in rooms)
+        self._estimate_prompt(admission, left)
+        asked = admission.asked
+        if sizing is not None:
+            longest = self.estimator.longest_output(asked) // asked.choices
+            tokens = sizing.limit(asked, rooms, longest, admission.excess)
+            if tokens < longest:
+                self._set_charge(admission, msgspec.structs.replace(asked, max_output=tokens))
+        if asked.text_tokens is not None:  # it may cost more than it reserves, so no two such requests run together
+            charge.money = max(charge.money, left // 2 + 1)
+
+    def _estimate_prompt(self, admission: AdmittedRequest, left: int) -> None:
+        """Replace the bound of a long prompt with an estimate, if the bound does not fit into what is left.
+
+        A lower output limit is preferred if the output then still gets half of that.
+        """
+        reservations = self.reservations
+        if reservations is None or admission.charge.money <= left:
+            return
+        may_lower = admission.sizing is not None and admission.sizing.may_use_rest
+        if may_lower and 2 * reservations.visible_cost(admission.asked, 0) <= left:
+            return
+        admission.asked = reservations.with_estimated_text(admission.asked, _ESTIMATE_MARGIN)
+        self._set_charge(admission, admission.asked)
+
+    def _refit_long_prompt(self, admission: AdmittedRequest) -> bool:
+        """Size a long prompt again after the ledger has refused it, and return whether it now reserves less."""
+        if not admission.asked.has_long_text:
+            return False
+        refused = admission.charge.money
+        self._fit(admission)
+        return admission.charge.money < refused
 
     def _lower_ceiling(self, admission: AdmittedRequest) -> bool:
         """Return whether a request that the ledger has refused can ask for less. Raises BudgetUsedUp after a cut."""

@@ -24,6 +24,7 @@ from meshnode.models.limits.output_sizing import OutputSizing
 from meshnode.models.limits.price_list import spelling_hint
 from meshnode.models.limits.prices import price_of
 from meshnode.models.limits.request_profile import profile_of
+from meshnode.models.limits.reservations import Reservations
 from meshnode.models.limits.service import LimitService, clock
 from meshnode.models.limits.spend_records import SpendRecords
 from meshnode.models.middleware.throttle import Throttle
@@ -169,6 +170,8 @@ class _LimitedBackend:
         return limit_error(message, reason=UNLISTED_MODEL if hint or is_vendors else Reason.UNKNOWN_PRICE)
 
     async def _send(self, call: Call, admission: AdmittedRequest | None) -> Answer:
+        if admission is not None:
+            admission.sent_s = clock()
         try:
             answer = await self._backend(call)
         except (Unreachable, Closed):
@@ -207,6 +210,8 @@ class _LimitedBackend:
             counted = msgspec.structs.replace(usage, prompt=usage.prompt or self._estimator.prompt(profile))
             if profile.is_background:
                 counted.completion = self._estimator.longest_output(profile)  # the real output was not seen
+            elif usage.estimated and profile.max_output is not None:  # a count by bytes can be too high
+                counted.completion = min(counted.completion, self._estimator.longest_output(profile))
         cost = None if self._price is None else self._price.of(counted)
         self._estimator.remember_response(usage)
         if admission is not None:
@@ -216,13 +221,16 @@ class _LimitedBackend:
                 if admission.traffic is not None:
                     admission.traffic.outputs.append(usage.completion // admission.profile.choices)
             if reserved and cost is not None and self._reservations is not None:
-                if usage.estimated:
-                    cost = max(cost, admission.charge.if_lost if is_lost else self._unreported_cost(admission, usage))
+                if is_lost:
+                    cost = max(cost, admission.charge.if_lost)
+                elif usage.estimated:
+                    cost = max(cost, self._unreported_cost(call, admission, usage, self._reservations))
                 risk, estimate = admission.risk, admission.estimate
                 if risk in ("media", "hidden input") and counted is usage:
                     # Unused output would hide the excess, which a request with a lower output limit must reserve too.
                     estimate = min(estimate, self._reservations.visible_cost(admission.profile, usage.completion))
-                self._reservations.learn(clock(), risk, estimate=estimate, reserved=reserved, cost=cost)
+                if admission.profile.text_tokens is None:  # the excess of dense text says nothing about other requests
+                    self._reservations.learn(clock(), risk, estimate=estimate, reserved=reserved, cost=cost)
         self._spending.record(self._name, call.origin, counted, cost, is_confirmed=not usage.estimated)
         self._control.release(admission, self._estimator.counted(counted), cost or 0)
         if cost is not None and admission is not None and admission.sizing is not None:
@@ -230,12 +238,20 @@ class _LimitedBackend:
         written, tier = (0, "") if usage.details is None else (usage.details.written, usage.details.tier)
         usage.money, usage.details = cost, UsageDetails(written, tier=tier) if written or tier else None
 
-    def _unreported_cost(self, admission: AdmittedRequest, reported: Usage) -> int:
-        """Estimate the cost without final usage: reported input plus the longest output, at most the reservation."""
-        if self._price is None or not reported.prompt or admission.risk == "hidden input":
-            return admission.charge.money
-        longest = msgspec.structs.replace(reported, completion=self._estimator.longest_output(admission.profile))
-        return min(admission.charge.money, self._price.of(longest))
+    def _unreported_cost(
+        self, call: Call, admission: AdmittedRequest, reported: Usage, reservations: Reservations
+    ) -> int:
+        """Estimate the cost of a request without final usage, at most its reservation."""
+        profile = admission.profile
+        reserved = admission.estimate + admission.excess
+        is_stream = call.stream or reported.completion > 0  # a direct request does not say so
+        if is_stream and not profile.is_background:
+            output = self._estimator.unfinished_output(profile, reported.completion, clock() - admission.sent_s)
+        elif reported.prompt:
+            output = self._estimator.longest_output(profile)
+        else:
+            return reserved
+        return min(reserved, reservations.unfinished_cost(profile, reported, output, admission.excess))
 
     def _learn_limits(self, answer: Answer) -> None:
         limits, learner = self._limits, self._learner

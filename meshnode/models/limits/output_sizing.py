@@ -116,7 +116,6 @@ class Traffic:
 class OutputSizing:
     """The output limits of one request's successive sends."""
 
-    profile: RequestProfile
     reservations: Reservations
     traffic: Traffic
     accepted: int  # the lowest limit that its server accepts
@@ -134,12 +133,12 @@ class OutputSizing:
         """The lowest limit that is worth paying for."""
         return max(self.accepted, self.traffic.needed, 2 * self.cut_at)
 
-    def limit(self, rooms: list[Room], longest: int, excess: int) -> int:
+    def limit(self, asked: RequestProfile, rooms: list[Room], longest: int, excess: int) -> int:
         """Return the limit for the next send.
 
         longest: its own limit per choice, or the estimate if it has none. excess: reserved on top of the estimate.
         """
-        profile = replace(self.profile, max_output=longest)
+        profile = replace(asked, max_output=longest)
         worst_case = self.reservations.estimate(profile) + excess
         left = min(room.left for room in rooms)
         highest = longest
@@ -150,7 +149,8 @@ class OutputSizing:
             highest = min(longest, max(self.least, min(self.ceiling or rest, rest)))
         crowded = [room for room in rooms if self._is_crowded(room, worst_case)]
         tokens = highest
-        if self.may_share and crowded:
+        is_estimated = profile.text_tokens is not None  # it reserves half of the budget at any output limit
+        if self.may_share and crowded and not is_estimated:
             self.traffic.gather_s = NEXT_GATHER_S
             tokens = min(highest, self._shared_limit(profile, crowded, excess))
         self.is_shared = tokens < highest

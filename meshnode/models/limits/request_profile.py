@@ -14,6 +14,7 @@ from meshnode.models.request_types import INPUT_ONLY, Call, Form
 #: Initial estimate for an image, or a file given by reference. Vendors scale images down, so bytes say little.
 MEDIA_TOKENS = 1600
 _FILE_BYTES_PER_TOKEN = 200  # initial estimate for base64 audio, video and documents
+_LONG_TEXT_BYTES = 32 * 1024  # a token for each byte of a shorter text strands only cents of a budget
 _PREFIX_BYTES = 1024  # shorter than any cacheable prefix
 
 _IMAGES = ("image", "image_url", "input_image", "computer_screenshot")
@@ -70,6 +71,12 @@ class RequestProfile(msgspec.Struct):
     cache_prefix: int | None = None  # identifies the start of a prompt that has `cache_control`
     caches_for_an_hour: bool = False
     caches_for_12_hours: bool = False
+    text_tokens: int | None = None  # an estimate that replaces the bound of one token for each byte
+
+    @property
+    def has_long_text(self) -> bool:
+        """Whether `text_tokens` may be set."""
+        return self.text_bytes > _LONG_TEXT_BYTES
 
 
 class _Tool(msgspec.Struct):

@@ -18,12 +18,14 @@ from contextlib import suppress
 from typing import Any
 
 import msgspec
+from msgspec.structs import replace
 
 from meshnode.core.decode_errors import UNDECODABLE
 from meshnode.core.sse import data_event, read_data
 from meshnode.errors import RemoteError
 from meshnode.models.http_client.responses import AWS_EVENTS, EVENTS
 from meshnode.models.responses.sources import ByteStream
+from meshnode.models.responses.status import stream_status
 from meshnode.models.responses.token_usage import UsageCounter, count_of
 from meshnode.models.responses.usage_types import Usage, UsageDetails, tier_named
 
@@ -94,8 +96,20 @@ def error_in(payloads: list[dict[str, Any]]) -> str | None:
     return next((str(one["error"])[:500] for one in payloads if one.get("error")), None)
 
 
+def has_error_event(chunk: bytes, content_type: str) -> bool:
+    """Return whether a part of a stream has an error that the server has sent, in any format."""
+    if content_type.startswith(AWS_EVENTS):
+        return _is_aws_error(chunk)
+    if content_type.startswith(EVENTS):
+        return stream_status(chunk).error is not None
+    return error_in(payloads_of(chunk, content_type)) is not None
+
+
 class CountedStream:
-    """Passes a stream on unchanged. At its end, it sets `usage`, and raises RemoteError if it reported an error."""
+    """Passes a stream on unchanged, and raises RemoteError at its end if it reported an error.
+
+    usage: set once it has ended or is closed.
+    """
 
     def __init__(self, source: ByteStream, headers: Mapping[str, str]) -> None:
         self._source = source
@@ -107,7 +121,7 @@ class CountedStream:
         try:
             self._chunks.append(await self._source.__anext__())
         except StopAsyncIteration:
-            payloads = payloads_of(b"".join(self._chunks), self._headers.get("content-type", ""))
+            payloads = self._payloads()
             self.usage = usage_of(payloads, self._headers)
             if (error := error_in(payloads)) is not None:
                 raise RemoteError(f"the model server failed mid-stream: {error}", code="broken_off") from None
@@ -116,7 +130,13 @@ class CountedStream:
 
     async def aclose(self) -> None:
         """Close the source."""
+        if self.usage.estimated:
+            # The counters of an unfinished stream may not be final.
+            self.usage = replace(usage_of(self._payloads(), self._headers), estimated=True)
         await self._source.aclose()
+
+    def _payloads(self) -> list[dict[str, Any]]:
+        return payloads_of(b"".join(self._chunks), self._headers.get("content-type", ""))
 
 
 def _objects(data: bytes) -> list[dict[str, Any]]:
@@ -134,6 +154,10 @@ def _holders(payload: dict[str, Any], depth: int = 0) -> Iterator[dict[str, Any]
     yield payload
 
 
+def _is_aws_error(data: bytes) -> bool:
+    return b":exception-type" in data or b":error-code" in data
+
+
 def _aws_payloads(body: bytes) -> Iterator[dict[str, Any]]:
     """Decode the messages of smithy.io/2.0/aws/amazon-eventstream.html. The script's SDK verifies their checksums."""
     at = 0
@@ -144,7 +168,7 @@ def _aws_payloads(body: bytes) -> Iterator[dict[str, Any]]:
             break
         headers, at = body[start : start + header_bytes], end
         payloads = _objects(body[start + header_bytes : end - 4])
-        if b":exception-type" in headers or b":error-code" in headers:
+        if _is_aws_error(headers):
             payloads = [{"error": payloads or "no details"}]
         for payload in payloads:
             if isinstance(encoded := payload.get("bytes"), str):  # a chunk in the model's own format

@@ -29,6 +29,11 @@ _NO_DETAILS = UsageDetails()
 _MODALITIES = ("audio", "image", "video")
 _PLAIN_COUNTERS = frozenset({"prompt_tokens", "completion_tokens", "total_tokens"})
 _HAS_USAGE = re.compile(rb'"(?:usage(?!"\s*:\s*null)|candidates")').search
+_BYTES_PER_TOKEN = 4
+#: Generated text in any format. Few servers report a running count, and an event may hold dozens of tokens.
+_GENERATED = re.compile(
+    rb'"(?:text|content|delta|thinking|reasoning\w*|arguments|partial_json|input|response)":\s*"((?:[^"\\]++|\\.)++)"'
+)
 
 
 class _Payload(msgspec.Struct, rename={"metadata": "usageMetadata"}):
@@ -62,6 +67,11 @@ def usage_in(body: bytes) -> Usage | None:
     if payload.metadata:
         return _gemini_usage(_object(payload.metadata), _gemini_searches(payload))
     return _usage(_object(payload.usage), payload)
+
+
+def generated_tokens(events: bytes, start: int = 0) -> int:
+    """Estimate the tokens of the text in stream events, from an offset on."""
+    return sum([len(text) // _BYTES_PER_TOKEN or 1 for text in _GENERATED.findall(events, start)])
 
 
 def _object(value: Any) -> dict[str, Any]:
@@ -212,8 +222,8 @@ class UsageCounter(EventFilter):
         if self.usage.estimated:
             if self._counters and event.rstrip().endswith(b"[DONE]"):
                 self.usage.estimated = False
-            elif event.find(b'"delta"') >= 0 and "completion_tokens" not in self._counters:
-                self.usage.completion += 1  # nearly every server sends one token per event
+            elif (start := event.find(b'"delta"')) >= 0 and "completion_tokens" not in self._counters:
+                self.usage.completion += generated_tokens(event, start) or 1
 
     def _read_usage(self, event: bytes) -> bool:
         """Parse an event that may report usage, and return whether to forward it."""
