@@ -10,7 +10,7 @@ import asyncio
 import time
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from datetime import UTC, datetime
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import Any, Protocol
 from urllib.parse import quote, unquote
 
@@ -32,6 +32,7 @@ from meshnode.models.endpoints.ollama_server import other_spelling
 from meshnode.models.json_bodies import decode_fields, encode
 from meshnode.models.request_types import ANTHROPIC_FORMS, INPUT_ONLY, PATHS, Answer, Call, Form, Origin
 from meshnode.models.responses.error_messages import ADVICE
+from meshnode.models.responses.other_formats import has_error_event
 from meshnode.models.responses.status import reports_error
 from meshnode.models.responses.verdicts import VERDICT, Verdict, verdict_of
 from meshnode.models.routing.advertisements import no_such_model
@@ -268,7 +269,7 @@ class ResponseWriter:
             else:
                 await self.send_json(answer.status, answer.body, headers)
             return
-        await self._stream(answer, [_EVENTS, _UNBUFFERED, *_PLAIN, *headers], client)
+        await self._stream(answer, [_EVENTS, _UNBUFFERED, *_PLAIN, *headers], client, reports_error)
 
     async def pass_on(self, answer: Answer, client: HttpServerProtocol | None) -> None:
         """Relay a response as it is, with all its headers."""
@@ -280,10 +281,14 @@ class ResponseWriter:
         elif answer.body is not None:
             await self._send_body(answer.status, answer.body, headers)
         else:
-            await self._stream(answer, headers, client)
+            await self._stream(answer, headers, client, partial(has_error_event, content_type=given["content-type"]))
 
     async def _stream(
-        self, answer: Answer, headers: list[tuple[bytes, bytes]], client: HttpServerProtocol | None
+        self,
+        answer: Answer,
+        headers: list[tuple[bytes, bytes]],
+        client: HttpServerProtocol | None,
+        has_error: Callable[[bytes], bool],
     ) -> None:
         assert client is not None, "streams need the node's own HTTP server"
         chunks = answer.chunks
@@ -291,7 +296,7 @@ class ResponseWriter:
             await self._begin(answer.status, headers)
             await chunks.pipe(client.write_chunk, client.drain)
         except MeshError:
-            if not reports_error(chunks.last_chunk):  # otherwise the client already has the server's own error event
+            if not has_error(chunks.last_chunk):  # otherwise the client already has the server's own error event
                 raise
         finally:
             await chunks.aclose()

@@ -152,6 +152,12 @@ class HttpServerProtocol(HttpToolsProtocol):
         elif not unsent or now - self._unsent[1] >= STALLED_S:
             self.abort()
 
+    def break_off(self) -> None:
+        """Send what has been written, and close the connection without ending the response."""
+        self.transport.close()
+        if self.cycle is not None:
+            self.cycle.disconnected = True  # or uvicorn would log the unfinished response as a bug
+
     def abort(self) -> None:
         """Close the connection immediately."""
         self._socket.abort()

@@ -33,6 +33,7 @@ class Flight:
         self._outcome: Answer | MeshError | None = None
         self._stream: Broadcast | None = None
         self._held = b""
+        self._is_broken = False
         self._on_unread = on_unread
         self._unread_timer: asyncio.TimerHandle | None = None
         self._is_streaming = False
@@ -62,6 +63,10 @@ class Flight:
                 passed = end.feed(chunk)
                 if passed:
                     stream.publish(passed)
+        except MeshError:
+            self._held = end.take()  # the server's error event, if it has sent one
+            self._is_broken = True
+            raise
         finally:
             self._is_streaming = False
             self._restart_timer()
@@ -74,7 +79,7 @@ class Flight:
         self._outcome = outcome
         self._has_response.set()
         if self._stream is not None:
-            if isinstance(outcome, Answer) and self._held:
+            if self._held and (self._is_broken or isinstance(outcome, Answer)):
                 self._stream.publish(self._held)
             self._stream.end(outcome if isinstance(outcome, MeshError) else None)
 

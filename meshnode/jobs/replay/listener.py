@@ -223,7 +223,7 @@ class _JobApp(ModelGateway):
             await writer.pass_on(response if client.server else ollama_routes.as_ollama(response), connection)
         except MeshError:
             assert connection is not None
-            connection.transport.close()  # as the server did; an error event would have to be in its format
+            connection.break_off()  # as the server did; an error event would have to be in its format
 
 
 def _size_in(question: bytes) -> tuple[bytes, Any]:
