@@ -357,6 +357,28 @@ def test_unconfirmed_spend_is_explained_when_it_stops_a_run(user, command):
 
 
 @pytest.mark.slow
+def test_the_lease_of_a_killed_command_is_named_with_its_remedy(user):
+    user.script("ask('slowly')")
+    with ExitStack() as cleanup:
+        cleanup.callback(user.run, "meshnode down", {})
+        cleanup.callback(user.vendor.may_respond.set)
+        assert user.run(f"meshnode up --port {free_base()} --workers 0", {}).returncode == 0
+        assert user.run("meshnode models limit gpt-4o --budget 0.002/day", {}).returncode == 0
+        with user.start("meshnode exec -- python script.py") as process:
+            wait_until(lambda: user.vendor.urls, "the request")
+            assert "lost" not in user.run("meshnode models limit", {}).stdout
+            os.killpg(process.pid, signal.SIGKILL)
+        wait_until(lambda: "in lost leases" in user.run("meshnode models limit", {}).stdout, "the lost lease")
+        warning = user.run("meshnode models limit", {}).stderr
+        user.script("ask('no usage'), ask('no usage either')")
+        rejected = user.run("meshnode exec -- python script.py")
+        lease = re.search(r"[\d.]+ USD is leased to \S+, which stopped responding", warning)[0]
+        assert (rejected.returncode, lease in rejected.stderr) == (1, True)
+        assert user.run(warning.split("`")[-2], {}).returncode == 0
+        assert user.run("meshnode exec -- python script.py").returncode == 0
+
+
+@pytest.mark.slow
 def test_a_command_that_ignores_sigterm_does_not_hang_unexplained(user):
     user.script(
         "import signal; signal.signal(signal.SIGTERM, signal.SIG_IGN); print(os.getpid(), flush=True); ask('one')"

@@ -59,13 +59,13 @@ def limit(node: MeshConnection, as_json: bool, **given: Any) -> None:
     if not found["limits"]:
         print_status("no limits are set; set one: meshnode models limit NAME --requests-per-minute 500 --budget 50/day")
         return
-    rows = [
-        (one["for"], one["name"], _format_limits(one), dollars(one["spent_usd"]) if "spent_usd" in one else None)
-        for one in found["limits"]
-    ]
+    rows = [(one["for"], one["name"], _format_limits(one), _format_charge(one)) for one in found["limits"]]
     print_table(("for", "name", "limit", "#charged"), rows)
     if any(one.get("spent_usd") for one in found["limits"]):
         print_status("charges include any unconfirmed spend, which `meshnode spend` shows separately")
+    for one in found["limits"]:
+        if "lost_advice" in one:
+            print_status(f"warning: in the budget of {one['for']} {one['name']}, {one['lost_advice']}")
     for what, count in found["waiting"].items():
         print_status(f"{counted(count, 'call')} waiting for {what}")
 
@@ -134,6 +134,14 @@ def _format_limits(rules: dict[str, Any]) -> str:
     if "endpoint" in rules:
         return f"{summary}, learned from endpoint {rules['endpoint']}"
     return summary + (f" a {rules['budget_per']}" if rules["budget_per"] in ("day", "month") else "")
+
+
+def _format_charge(limit: dict[str, Any]) -> str | None:
+    if "spent_usd" not in limit:
+        return None
+    if "lost_usd" in limit:
+        return f"{dollars(limit['spent_usd'])}, plus {dollars(limit['lost_usd'])} in lost leases"
+    return dollars(limit["spent_usd"])
 
 
 def _since(text: str | None) -> float:

@@ -17,6 +17,7 @@ configured_limits  commits the limits in the configuration
 learned_limits     rate limits learned from response headers
 accounts           limit scopes, parsing and formatting
 budget_refusals    which budget paused a run, and whether it has room again
+lost_leases        the part of a budget that unresponsive nodes hold
 budget_delays      reports that a budget delays requests
 budget_calendar    the current budget day and month, which `mesh_calendar` takes from peers' clocks
 prices             request costs, from the rates in `price_list`

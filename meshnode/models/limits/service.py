@@ -44,6 +44,7 @@ from meshnode.models.limits.budget_refusals import BudgetRefusals, advised_limit
 from meshnode.models.limits.caller_queues import CallerQueues
 from meshnode.models.limits.configured_limits import ConfiguredLimits
 from meshnode.models.limits.leases import BudgetLease, Charge
+from meshnode.models.limits.lost_leases import lost_leases
 from meshnode.models.limits.mesh_calendar import MeshCalendar
 from meshnode.models.limits.output_sizing import Room
 from meshnode.models.limits.run_budget import account_of_run, inactive_run, jobs_stopped_by, with_jobs_above
@@ -567,6 +568,10 @@ class LimitService:
             cost, rest = distinct_dollars(charge.money / NANO, left / NANO)
             message += f": this call might cost {cost}, more than the {rest} that is left"
             remedy = "send a shorter prompt or set a lower max_tokens, or raise the budget"
+        period, _, _ = self._budget(account, rules)
+        lost = lost_leases(self._mesh, period)
+        if lost is not None:
+            message += f"; {lost.describe()}"
         if scope == "run":
             return BudgetUsedUp(message, run_id=name)
         advised_usd = advised_limit(rules.money, self.room(account, rules).left, reservation)

@@ -6,6 +6,7 @@ function formatLimit(one) {
   const parts = [[one.requests_per_minute, "requests/min"], [one.tokens_per_minute, "tokens/min"], [one.parallel, "concurrent"]];
   const displayed = parts.filter(([amount]) => amount).map(([amount, what]) => `${formatNumber(amount)} ${what}`);
   if (one.budget_usd) displayed.push(`${usd(one.budget_usd)}${one.budget_per === "ever" ? "" : ` per ${one.budget_per}`}, ${usd(one.spent_usd ?? 0)} spent`);
+  if (one.lost_usd) displayed.push(`${usd(one.lost_usd)} in lost leases`);
   return `${displayed.join(", ")}${one.learned ? " (learned from the server)" : ""}`;
 }
 

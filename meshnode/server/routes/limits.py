@@ -18,15 +18,19 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from consensus.machines.composite import Machine
-from consensus.machines.ledger import NANO, NONE, Account, Limit
+from consensus.machines.ledger import NANO, NONE, Account, Limit, Period, Rules
 from consensus.machines.runs import sweep_of
 from meshnode.core.audit import audit
 from meshnode.detached.follow_up import resume_covered_runs
 from meshnode.errors import InvalidInput
 from meshnode.gateway.http.request_body import parse_body
+from meshnode.mesh import Mesh
 from meshnode.models.limits.accounts import fields_of, limit_fields, read_rules, split_server
+from meshnode.models.limits.budget_refusals import limit_command
+from meshnode.models.limits.lost_leases import lost_leases
 from meshnode.models.limits.quota_waiters import quota_waiters
 from meshnode.models.limits.remove_limit import end
+from meshnode.models.limits.run_budget import account_of_run
 from meshnode.models.limits.set_limit import commit_limit
 from meshnode.models.limits.spend_database import SCOPES
 from meshnode.models.limits.spend_records import By as SumsBy
@@ -52,7 +56,7 @@ async def list_limits(request: Request) -> Response:
     waiting = await quota_waiters(node.mesh, REQUEST_TIMEOUT_S)
     period = node.models.limits.calendar.period
     limits = [
-        _described(account, known, period(account, known.rules.per))
+        _described(node.mesh, account, known, period(account, known.rules.per))
         for account, known in state.machine.ledger
         if model is None or split_server(account)[0] == f"model {model}"
     ]
@@ -143,12 +147,14 @@ def reject_model_group(model: str, offers: Iterable[Offer]) -> None:
         raise InvalidInput(f"{model} is a model group, and calls are charged to its members; limit those instead")
 
 
-def _described(account: str, state: Account, number: int) -> dict[str, Any]:
+def _described(mesh: Mesh, account: str, state: Account, number: int) -> dict[str, Any]:
     account, endpoint = split_server(account)
     scope, _, name = account.partition(" ")
     rules = state.rules
     period = state.periods.get(number)
-    spent = {} if period is None or not rules.money else {"spent_usd": period.spent() / NANO}
+    spent = {}
+    if period is not None and rules.money:
+        spent = {"spent_usd": period.spent() / NANO, **_lost_fields(mesh, account, rules, period)}
     # The server's own limit is stricter than the configured and manual ones.
     learned = {"learned": True} if rules != state.ordered.over(state.configured) else {}
     return {
@@ -159,6 +165,18 @@ def _described(account: str, state: Account, number: int) -> dict[str, Any]:
         **learned,
         **({"endpoint": endpoint} if endpoint else {}),
     }
+
+
+def _lost_fields(mesh: Mesh, account: str, rules: Rules, period: Period) -> dict[str, Any]:
+    """Describe the part of a budget that unresponsive nodes hold, with the remedy."""
+    lost = lost_leases(mesh, period)
+    if lost is None:
+        return {}
+    advice = f"{lost.describe()}; to make up for it, raise the budget"
+    if not account.startswith(account_of_run("")):
+        budget_usd = math.ceil((rules.money + lost.money) / NANO * 100) / 100
+        advice += f": {limit_command(account, budget_usd, rules.per)}"
+    return {"lost_usd": lost.money / NANO, "lost_advice": advice}
 
 
 ROUTES = [
