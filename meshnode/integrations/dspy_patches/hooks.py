@@ -79,8 +79,9 @@ def _apply(feature: Feature, hook: Hook) -> None:
         patch = _wrapped(feature, hook, original)
     setattr(owner, name, patch)
     if inspect.ismodule(owner) and not hook.is_local:
+        package = hook.module.partition(".")[0]
         for module_name, module in sys.modules.copy().items():  # other threads may be importing
-            if module_name.startswith("dspy.") and vars(module).get(name) is original:
+            if module_name.startswith(f"{package}.") and vars(module).get(name) is original:
                 setattr(module, name, patch)
 
 

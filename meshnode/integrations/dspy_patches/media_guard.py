@@ -8,7 +8,7 @@ linked media for the vendors that take no links.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from typing import Any
+from typing import Any, NoReturn
 
 from meshnode.errors import InvalidInput
 from meshnode.integrations.dspy_patches import hooks, table
@@ -21,6 +21,13 @@ _own_paths: set[str] = set()  # those that the `format` method of a `dspy.Type` 
 def _without_downloads(original: Callable[..., Any], /, *args: Any, **options: Any) -> Any:
     hooks.require(table.DOWNLOAD_GUARD)
     return original(*args, **options)
+
+
+def _no_download(*_args: Any, **_options: Any) -> NoReturn:
+    from litellm.exceptions import ImageFetchError  # LiteLLM would take any other error for a failed connection
+
+    allow = f"set {table.DOWNLOAD_LIMIT} on the node if you trust all callers"
+    raise ImageFetchError(f"this model takes no links, and a node fetches none; give a data URL, or {allow}")
 
 
 def _written(original: Callable[[Any], Any], part: Any) -> Any:

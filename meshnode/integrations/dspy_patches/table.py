@@ -25,7 +25,7 @@ class Hook(NamedTuple):
         target is only read.
     since, before: the versions of DSPy that need it. is_optional: it is needed only once its module is imported.
     is_check: its wrapper refuses calls, so it also runs if the feature is disabled.
-    is_local: a function is replaced only in this module, instead of wherever DSPy has imported it.
+    is_local: a function is replaced only in this module, instead of wherever its package has imported it.
     """
 
     target: str
@@ -150,14 +150,18 @@ FILE_GUARD = Feature(
     Hook(f"{_TYPES}.base_type:part_from_dict", f"{_PATCHES}.media_guard:_parsed", since=(3, 5), is_local=True),
 )
 DOWNLOAD_LIMIT = "MAX_IMAGE_URL_DOWNLOAD_SIZE_MB"  # LiteLLM's setting
+_LITELLM_URLS = "litellm.litellm_core_utils.url_utils"
 DOWNLOAD_GUARD = Feature(
     "the guard against downloads by a node",
     Hook(
         f"litellm.litellm_core_utils.prompt_templates.image_handling:{DOWNLOAD_LIMIT}",
         f"{_PATCHES}.media_guard:_DOWNLOAD_LIMIT_MB",
     ),
-    Hook("litellm:completion", f"{_PATCHES}.media_guard:_without_downloads", is_check=True),
-    Hook("litellm:acompletion", f"{_PATCHES}.media_guard:_without_downloads", is_check=True),
+    # Bedrock's converter and the token counter ignore that limit.
+    Hook(f"{_LITELLM_URLS}:safe_get", f"{_PATCHES}.media_guard:_no_download", is_optional=True, is_check=True),
+    Hook(f"{_LITELLM_URLS}:async_safe_get", f"{_PATCHES}.media_guard:_no_download", is_optional=True, is_check=True),
+    Hook("litellm:completion", f"{_PATCHES}.media_guard:_without_downloads", is_check=True, is_local=True),
+    Hook("litellm:acompletion", f"{_PATCHES}.media_guard:_without_downloads", is_check=True, is_local=True),
 )
 WORKER_CACHE = Feature(
     "the shared response cache in a plain function",

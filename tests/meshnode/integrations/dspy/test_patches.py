@@ -147,13 +147,14 @@ def test_the_file_guard_refuses(feature, hook, remove, vendor, monkeypatch):
 @each_entry(table.DOWNLOAD_GUARD)
 def test_the_download_guard_refuses(feature, hook, remove, monkeypatch):
     litellm = ModuleType("litellm")  # the real one takes seconds to import
-    vars(litellm).update({"completion": lambda: None, "acompletion": lambda: None, table.DOWNLOAD_LIMIT: 50})
+    vars(litellm).update({one.target.partition(":")[2]: lambda: None for one in feature.hooks})
+    setattr(litellm, table.DOWNLOAD_LIMIT, 50)
     for one in feature.hooks:
         monkeypatch.setitem(sys.modules, one.module, litellm)
     monkeypatch.setattr(hooks, "installed", [])
     remove(hook)
     hooks.install(feature)
-    for send in filter(callable, vars(litellm).values()):
+    for send in filter(None, map(vars(litellm).get, ("completion", "acompletion"))):
         with pytest.raises(Missing, match=f"the litellm installed with {LACKS}"):
             send()
 

@@ -1,5 +1,6 @@
 """An app with a DSPy program of each shape. Its metric fails unless it sees the types that plain DSPy gives it."""
 
+import asyncio
 import base64
 import dataclasses
 import datetime
@@ -282,6 +283,18 @@ class Downloads(Renames):
         return self.step(question="What is it?", value=value, lm=lm)
 
 
+class DownloadsForBedrock(Renames):
+    def forward(self, value, is_async):
+        import litellm
+
+        litellm.user_url_validation = False  # LiteLLM itself would only fetch public addresses
+        keys = {"aws_region_name": "us-east-1", "aws_access_key_id": "x", "aws_secret_access_key": "x"}
+        lm = dspy.LM("bedrock/amazon.nova-lite-v1:0", api_base=os.environ["SHAPES_LM"], engine="litellm", **keys)
+        if is_async:
+            return asyncio.run(self.step.acall(question="What is it?", value=value, lm=lm))
+        return self.step(question="What is it?", value=value, lm=lm)
+
+
 def model():
     return dspy.LM(
         "openai/gpt-4o", model_type="chat", api_base=os.environ["SHAPES_LM"], api_key="x", cache=False, num_retries=0
@@ -293,5 +306,6 @@ app.lm(model)
 app.metric("as_in_dspy")(as_in_dspy)
 app.program("may_cheat")(lambda: MayCheat("question -> answer"))
 app.program("downloads")(lambda: Downloads(signature_of("image")))
+app.program("downloads_for_bedrock")(lambda: DownloadsForBedrock(signature_of("image")))
 for _name in SHAPES:
     app.program(_name)(lambda name=_name: build(name))

@@ -246,6 +246,9 @@ def test_a_link_cannot_make_a_node_fetch_it(mesh, vendor):
                 mesh.programs.call(name, shapes.row(name, 0, value))
         with pytest.raises(RemoteError, match="download is disabled"):
             mesh.programs.call("downloads", {"value": link})
+        for is_async in (False, True):
+            with pytest.raises(RemoteError, match=r"takes no links|download is disabled"):
+                mesh.programs.call("downloads_for_bedrock", {"value": link, "is_async": is_async})
         assert not select.select([server], [], [], 0)[0]
 
 
