@@ -244,7 +244,7 @@ def _run_summary(run: Run) -> dict[str, Any]:
         "examples": (run.summary or {}).get("examples"),
         "metric": run.settings.get("metric"),
         **{name: run.settings.get(name) for name in ("by", NAME, "model")},
-        **{name: (run.summary or {}).get(name) for name in ("interval", "cost_usd", "spent", "mixed")},
+        **{name: (run.summary or {}).get(name) for name in ("failed", "interval", "cost_usd", "spent", "mixed")},
         "data": (run.summary or {}).get("conditions", {}).get("data", [None])[0],
     }
 

@@ -4,11 +4,16 @@
 const isUnfinished = (run) => ["queued", "running", "paused"].includes(run.status);
 
 const reasonWithAdvice = (run) => [run.reason, run.reason && run.pause?.advice].filter(Boolean).join("; ");
-const RUN_STATES = { done: "alive", running: "opening", paused: "paused", failed: "dead" }; // reuses the member state colors
-const PILL_STATES = { done: "good", paused: "paused", failed: "bad" };
+const ALL_FAILED = "all rows failed";
+const RUN_STATES = { done: "alive", running: "opening", paused: "paused", failed: "dead", [ALL_FAILED]: "dead" }; // reuses the member state colors
+const PILL_STATES = { done: "good", paused: "paused", failed: "bad", [ALL_FAILED]: "bad" };
 
 // A killed run still has the state "running". `standing` distinguishes the two, but older releases do not send it.
-const runStatusOf = (run) => run.standing ?? run.state;
+function runStatusOf(run) {
+  const status = run.standing ?? run.state;
+  const hasOnlyFailures = run.kind !== "job" && run.failed > 0 && run.failed === (run.done ?? run.examples);
+  return status === "done" && hasOnlyFailures ? ALL_FAILED : status;
+}
 
 const runTitle = (run, href) => [make("a", { href }, run.program), make("span", { class: "soft" }, [run.name, run.model].filter(Boolean).map((label) => ` · ${label}`).join(""))];
 

@@ -352,3 +352,20 @@ def test_a_selection_leads_with_its_held_out_score_and_plots_its_sizes(address, 
     chosen = page.locator("#sizes-chart .dot-best")
     expect(chosen).to_have_attribute("aria-label", "16 demos, 773 tokens, $0.12: search score 95.83")
     assert complaints == []
+
+
+def test_a_run_whose_rows_all_failed_is_not_shown_as_done(address, folder, page, complaints):  # noqa: F811
+    from playwright.sync_api import expect
+
+    with closing(open_runs(f"sqlite:///{folder}/runs.db")) as store:
+        for name, failed in (("some-failed", 2), ("all-failed", 3)):
+            store.create_run(name, settings={"metric": "exact"}, run_id=name)
+            store.end_run(name, "done", {"score": 0.0, "examples": 3, "failed": failed, "seconds": 1.0})
+    for path, table in (("/", "#recent-rows"), ("/runs", "#run-rows")):
+        page.goto(address + path)
+        expect(page.locator(f"{table} tr", has_text="some-failed").locator("[data-state=alive]")).to_have_text("done")
+        failed = page.locator(f"{table} tr", has_text="all-failed").locator("[data-state=dead]")
+        expect(failed).to_have_text("all rows failed")
+    page.goto(f"{address}/runs/all-failed")
+    expect(page.locator("#about-state[data-state=bad]")).to_have_text("all rows failed")
+    assert complaints == []
