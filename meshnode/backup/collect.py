@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import AsyncIterator, Callable
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, ClassVar, get_args
 
@@ -15,12 +16,15 @@ import msgspec
 
 from consensus.machines.runs import RunRecord
 from meshnode.backup.records import Cursor, End, Header, Record, RunPage, SpendRows, StateChunk
+from meshnode.cluster.absent_servers import list_absent_servers
 from meshnode.cluster.membership.peers_file import export_peers
+from meshnode.core.host import failed_writes
 from meshnode.core.node_identity import PEERS_FILE, REVOKED_FILE
+from meshnode.core.text.counts import counted
 from meshnode.errors import MeshError, StorageError, UnknownMethod
 from meshnode.mesh import Caller, Member, Mesh, Request
 from meshnode.models.limits.spend_database import Table
-from meshnode.models.limits.spend_replication import ReadSpend
+from meshnode.models.limits.spend_replication import ReadSpend, ReadSpendBacklog
 
 TIMEOUT_S = 45.0  # longer than a store waits for its lock, and shorter than a client waits for the next bytes
 BATCH = 100  # runs per request
@@ -54,6 +58,13 @@ class ReadRuns(Request[tuple[list[RunPage], int]], array_like=True, frozen=True)
     cursor: Cursor
 
 
+class CountUnwrittenRuns(Request[int], array_like=True, frozen=True):
+    """Request for the number of runs that a node buffers in memory, because it cannot write them."""
+
+    command: ClassVar[str] = "mesh.backup.unwritten"
+    reply: ClassVar[Any] = int
+
+
 class Backups:
     """Takes backups, and serves this node's runs to the peers that take one. `mesh_id()` is empty while joining."""
 
@@ -66,9 +77,11 @@ class Backups:
         """Register the handlers for peers' requests."""
         self._mesh.serve(ListRuns, self._answer)
         self._mesh.serve(ReadRuns, self._answer)
+        writes = failed_writes.current()
+        self._mesh.serve(CountUnwrittenRuns, lambda _request, _caller: writes.count("runs"))
 
     async def take(self, term: int, warnings: list[str]) -> AsyncIterator[Record]:
-        """Yield the records of a backup. Raises NoLeader before the first, or StorageError if this node's data fails.
+        """Yield the records of a backup. Raises NoLeader before the first, or StorageError if this node's runs fail.
 
         term: the current Raft term. warnings: what the caller knows to be missing.
         """
@@ -84,11 +97,15 @@ class Backups:
         complete: set[str] = set()
         damaged: dict[str, str] = {}  # a node with a damaged copy, by run
         live = {node.name for node in nodes if node.state == "alive"}  # a replacement may have its predecessor's name
-        missed = {"are down": [node.name for node in nodes if node.name not in live]}
+        absent = await list_absent_servers(self._mesh)
+        down = absent | {node.name for node in nodes if node.state == "suspect"}
+        missed = {"are down": sorted(down - live)}
+        warnings = list(warnings)
         for member in (member for member in members if member.state == "alive"):
             try:
-                async for rows in self._spend_of(member):
+                async for rows in self._spend_of(member, warnings):
                     yield rows
+                await self._warn_of_unwritten_runs(member, warnings)
                 async for page in self._runs_of(member, records, complete):
                     if page.is_damaged:
                         damaged[page.run_id] = member.name
@@ -100,7 +117,7 @@ class Backups:
                 if member.role == "node":  # clients come and go
                     why = "run an earlier release" if isinstance(error, UnknownMethod) else f"failed ({error})"
                     missed.setdefault(why, []).append(member.name)
-        warnings = warnings + [
+        warnings += [
             f"runs and spend that only these nodes store are missing, because they {why}: {_some(names)}"
             for why, names in missed.items()
             if names
@@ -115,14 +132,41 @@ class Backups:
             warnings.append(f"no copy of these detached runs or jobs could be read: {_some(lost)}")
         yield End(len(complete), warnings, damaged=unreadable, unreachable=lost)
 
-    async def _spend_of(self, member: Member) -> AsyncIterator[SpendRows]:
-        for table in get_args(Table):  # hourly rows first, because they may be rolled up meanwhile
-            after = 0
-            while True:
-                after, rows = await self._mesh.request(member.node_id, ReadSpend(table, after), timeout_s=TIMEOUT_S)
-                if not rows:
-                    break
-                yield SpendRows(table, rows)
+    async def _spend_of(self, member: Member, warnings: list[str]) -> AsyncIterator[SpendRows]:
+        """Yield a node's spend records in the order in which they move between tables, and warn of missing ones."""
+        try:
+            with suppress(UnknownMethod):  # an earlier release clears its backlog at `ReadSpend`, or fails
+                async for page in self._backlog_of(member, warnings):
+                    yield page
+            for table in get_args(Table):
+                after = 0
+                while True:
+                    request = ReadSpend(table, after, has_backlog=True)
+                    after, rows = await self._mesh.request(member.node_id, request, timeout_s=TIMEOUT_S)
+                    if not rows:
+                        break
+                    yield SpendRows(table, rows)
+        except MeshError as error:
+            if error.code != StorageError.code:
+                raise
+            warnings.append(f"spend that only {member.name} stores is missing: {error}")
+
+    async def _backlog_of(self, member: Member, warnings: list[str]) -> AsyncIterator[SpendRows]:
+        hour = None
+        while True:
+            backlog = await self._mesh.request(member.node_id, ReadSpendBacklog(hour), timeout_s=TIMEOUT_S)
+            if not backlog.rows:
+                break
+            yield SpendRows("copies", backlog.rows)
+            hour = backlog.rows[0][1]
+        if backlog.missing_calls:
+            warnings.append(_unwritten(f"the spend of {counted(backlog.missing_calls, 'model request')}", member))
+
+    async def _warn_of_unwritten_runs(self, member: Member, warnings: list[str]) -> None:
+        with suppress(UnknownMethod):
+            count = await self._mesh.request(member.node_id, CountUnwrittenRuns(), timeout_s=TIMEOUT_S)
+            if count:
+                warnings.append(_unwritten(f"all or part of {counted(count, 'run')}", member))
 
     async def _runs_of(
         self, member: Member, records: dict[str, RunRecord], complete: set[str]
@@ -177,6 +221,10 @@ def _read_store(message: ListRuns | ReadRuns, meshes: set[str]) -> Any:
 
 def _is_held(record: RunRecord, store: str) -> bool:
     return record.status != "deleted" and record.has_copy_in(store)
+
+
+def _unwritten(what: str, member: Member) -> str:
+    return f"{what} is missing, because {member.name} cannot write it; {failed_writes.ADVICE}"
 
 
 def _some(names: list[str]) -> str:

@@ -6,8 +6,10 @@ checkpoint are read before its rows, so a copy of a run in progress is as valid 
 
 from __future__ import annotations
 
+import sqlite3
 from collections.abc import Collection, Iterator, Sequence
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
+from pathlib import Path
 
 import msgspec
 
@@ -18,8 +20,10 @@ from meshnode.errors import InvalidInput, StorageError
 from meshnode.recovery import Reason
 from meshnode.storage import default_url, open_runs
 from meshnode.storage.copies import PRUNED, Delta
+from meshnode.storage.disk_space import why_full
 from meshnode.storage.runs import MESH, PAGE_BYTES, Run, Runs, load_page
 from meshnode.storage.sql_copies import SqlCopies
+from meshnode.storage.sql_engines import EXCLUSIVE, storage_error
 
 LISTED = 1000
 
@@ -35,9 +39,43 @@ def opened(url: str | None = None) -> Iterator[tuple[Runs, str]]:
         yield store, store.prepare().id if isinstance(store, SqlCopies) else ""
 
 
+@contextmanager
+def _opened_for_reading() -> Iterator[tuple[Runs, str]]:
+    """Like `opened` for the default store, but create nothing in an SQLite store whose disk is full."""
+    is_full = why_full() is not None
+    url = default_url(create=not is_full)
+    if is_full and url.startswith("sqlite:///"):
+        url, tables = _probe(url)
+        if "meshnode_store" not in tables:  # it has never held a detached run
+            with closing(open_runs(url if "meshnode_runs" in tables else ":memory:")) as store:
+                yield store, ""
+            return
+    with opened(url) as found:
+        yield found
+
+
+def _probe(url: str) -> tuple[str, set[str]]:
+    """Return a URL with which an SQLite store on a full disk can be read, and its tables. Raises StorageError."""
+    file = Path(url.removeprefix("sqlite:///")).absolute()
+    if not file.exists() or not file.stat().st_size:
+        return url, set()
+
+    def tables(locking_mode: str) -> set[str]:
+        with closing(sqlite3.connect(file)) as database:
+            database.execute(f"PRAGMA locking_mode = {locking_mode}")
+            return {name for (name,) in database.execute("SELECT name FROM sqlite_master")}
+
+    with suppress(sqlite3.Error):  # there is no room for the WAL's index, unless another connection has it open
+        return url, tables("NORMAL")
+    try:
+        return url + EXCLUSIVE, tables("EXCLUSIVE")
+    except sqlite3.Error as error:
+        raise storage_error(url, error) from None
+
+
 def list_runs(meshes: Collection[str], before: float | None) -> tuple[str, list[str], float | None]:
     """Return the default store's id, the ids of some runs of these meshes, and the next `before`, if there are more."""
-    with opened() as (store, store_id):
+    with _opened_for_reading() as (store, store_id):
         runs = store.list_runs(limit=LISTED, before=before)
     ids = [run.run_id for run in runs if run.settings.get(MESH, "") in meshes]
     return store_id, ids, runs[-1].created if len(runs) == LISTED else None
@@ -50,7 +88,7 @@ def read_pages(meshes: Collection[str], run_ids: Sequence[str], cursor: Cursor) 
     """
     pages: list[RunPage] = []
     size = 0
-    with opened() as (store, _):
+    with _opened_for_reading() as (store, _):
         for done, run_id in enumerate(run_ids):
             at: Cursor | None = ("history", -1) if done else cursor
             try:

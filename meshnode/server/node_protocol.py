@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Mapping
 from typing import TYPE_CHECKING, Any, Literal, Protocol
 
-from meshnode.cluster.absent_servers import AbsentServers
 from meshnode.core.tracing import SpanRecorder
 from meshnode.detached.api import DetachedRuns
 from meshnode.jobs.api import Jobs
@@ -176,11 +175,6 @@ class ServedNode(Protocol):
     @property
     def evaluate(self) -> Callable[..., Awaitable[Any]]:
         """Evaluate a program; the result's `to_json()` is what `eval --json` prints."""
-        ...
-
-    @property
-    def absent_servers(self) -> AbsentServers:
-        """The servers that are gone without having retired."""
         ...
 
     async def retire(self, *, force: bool = False) -> dict[str, Any]:

@@ -20,7 +20,7 @@ from typing import Any
 import sqlalchemy as sa
 from sqlalchemy.engine import Connection
 from sqlalchemy.exc import ArgumentError, DBAPIError, NoSuchModuleError
-from sqlalchemy.pool import StaticPool
+from sqlalchemy.pool import NullPool, StaticPool
 
 from meshnode.core.host.private_files import create_database_file
 from meshnode.core.text.redaction import register_secret, url_secrets
@@ -33,6 +33,9 @@ BUSY_S = 30  # how long to wait for another process's write to SQLite
 BUSY_PAUSE_S = 0.01
 STALLED_S = 5  # how long PostgreSQL lets a silent client hold its locks
 GUARD = "this_store_needs_a_newer_meshnode"  # see `sql_chunks`; an earlier release reports this name
+#: Appended to the URL of an SQLite file, it keeps the WAL's index in memory, so that a full disk allows reading.
+#: Each transaction then locks out all other connections (sqlite.org/wal.html#noshm).
+EXCLUSIVE = "?locking_mode=exclusive"
 _PRAGMAS = (
     *("synchronous = FULL", "fullfsync = ON", "foreign_keys = ON", f"journal_size_limit = {8 << 20}"),
     "secure_delete = FAST",  # some builds overwrite a deleted run, which takes as much space in the WAL
@@ -79,7 +82,7 @@ def make_engine(url: str) -> sa.Engine:
     """Create an engine. Raises ConfigError for an unsupported URL or a missing driver."""
     options: dict[str, Any] = {}
     try:
-        parsed = sa.make_url(url)
+        parsed = sa.make_url(url.removesuffix(EXCLUSIVE))
         if parsed.drivername in ("postgres", "postgresql"):
             parsed = parsed.set(drivername="postgresql+psycopg")
         if parsed.get_backend_name() not in ("sqlite", "postgresql"):
@@ -88,6 +91,8 @@ def make_engine(url: str) -> sa.Engine:
             options = {"connect_args": {"timeout": BUSY_S, "check_same_thread": False}}
             if not parsed.database or parsed.database == ":memory:":
                 options["poolclass"] = StaticPool
+            elif url.endswith(EXCLUSIVE):
+                options["poolclass"] = NullPool  # only closing a connection releases its lock
         else:
             options = {"pool_pre_ping": True}
             if parsed.get_driver_name() == "psycopg":
@@ -102,6 +107,8 @@ def make_engine(url: str) -> sa.Engine:
         ) from None
     if engine.dialect.name == "sqlite":
         sa.event.listen(engine, "do_connect", _create_sqlite_file)
+        if url.endswith(EXCLUSIVE):
+            sa.event.listen(engine, "connect", _lock_exclusively)
         sa.event.listen(engine, "connect", _set_up_sqlite)
         sa.event.listen(engine, "begin", _begin_sqlite)
     else:
@@ -157,6 +164,10 @@ def growth_limit(connection: Connection) -> SqliteGrowthLimit | None:
 def _create_sqlite_file(_dialect: object, _record: object, arguments: Any, options: dict[str, Any]) -> None:
     if arguments[0] != ":memory:" and not options.get("uri"):
         create_database_file(Path(arguments[0]))
+
+
+def _lock_exclusively(connection: Any, _record: object) -> None:
+    connection.execute("PRAGMA locking_mode = EXCLUSIVE")
 
 
 def _set_up_sqlite(connection: Any, record: Any) -> None:

@@ -60,6 +60,10 @@ class FailedWrites:
         """The size of the data that is buffered for retries."""
         return sum(failure.buffered_bytes for failure in list(self._failures.values()))
 
+    def count(self, subject: str) -> int:
+        """Return the number of owners that cannot write this subject."""
+        return sum(failure.subject == subject for failure in list(self._failures.values()))
+
     def reasons(self) -> dict[str, str]:
         """The latest error of each subject that cannot be written."""
         return {failure.subject: failure.reason for failure in list(self._failures.values())}

@@ -124,6 +124,11 @@ class SpendRecords:
         self._pending: dict[tuple[int | str, ...], list[int]] = {}
         self._writing: asyncio.TimerHandle | None = None
 
+    @property
+    def unwritten_calls(self) -> int:
+        """The number of requests whose records are only in memory."""
+        return sum(row[0] for row in self._pending.values())
+
     def record(self, model: str, origin: Origin, usage: Usage, money: int | None, *, is_confirmed: bool = True) -> None:
         """Record one request. money: its cost in nanodollars, or None if unknown."""
         unconfirmed = 0 if is_confirmed else money or 0

@@ -12,10 +12,12 @@ import secrets
 import sqlite3
 import time
 from collections.abc import Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from itertools import chain
 from typing import Any, ClassVar
+
+import msgspec
 
 from channels.transport import ChannelName
 from meshnode.core.fan_out import alive_peers, is_large_mesh, request_all
@@ -70,13 +72,36 @@ class StoreMonthlySpend(Request[None], array_like=True, frozen=True):
 
 
 class ReadSpend(Request[tuple[int, list[Row]]], array_like=True, frozen=True):
-    """Request for the next rows of a table, including the node's own records, and the serial of the last one."""
+    """Request for the next rows of a table, including the node's own records, and the serial of the last one.
+
+    has_backlog: the caller has used `ReadSpendBacklog`, so the node need not add its own records to the table first.
+    """
 
     command: ClassVar[str] = "mesh.models.spend.read"
     reply: ClassVar[Any] = tuple[int, list[Row]]
 
     table: Table
     after: int
+    has_backlog: bool = False
+
+
+class SpendBacklog(msgspec.Struct, array_like=True, frozen=True):
+    """A node's own records that it cannot add to its table of copies, as when its disk is full.
+
+    rows: those of one hour that are on disk. missing_calls: the requests whose records it cannot supply.
+    """
+
+    rows: list[Row]
+    missing_calls: int
+
+
+class ReadSpendBacklog(Request[SpendBacklog], array_like=True, frozen=True):
+    """Request for the next hour of a node's backlog. The first request, without an hour, tries to clear it."""
+
+    command: ClassVar[str] = "mesh.models.spend.backlog"
+    reply: ClassVar[Any] = SpendBacklog
+
+    after_hour: int | None = None
 
 
 class GetProcessId(Request[str], array_like=True, frozen=True):
@@ -129,6 +154,7 @@ class SpendReplication:
         mesh.serve(StoreSpend, lambda request, _: self._store(request.rows))
         mesh.serve(StoreMonthlySpend, lambda request, _: self._store_monthly(request.rows))
         mesh.serve(ReadSpend, self._read)
+        mesh.serve(ReadSpendBacklog, self._read_backlog)
         mesh.serve(GetProcessId, lambda *_: self._new_source)
         mesh.serve(SpentBySource, lambda request, _: self._totals(request.query))
         mesh.serve(CombinedSpend, lambda request, _: self._combined(request.query))
@@ -138,14 +164,13 @@ class SpendReplication:
         rolled_up_on = None
         while True:
             await asyncio.sleep(PUSH_INTERVAL_S)
-            if rolled_up_on != (today := time.time() // DAY_S):
+            # The first roll-up also stores the database's id, which a backup needs even if the disk is full by then.
+            if rolled_up_on != (today := time.time() // DAY_S) and not self._database.is_empty:
                 rolled_up_on = today
                 await self._roll_up()
             await self.push()
 
     async def _roll_up(self) -> None:
-        if self._database.is_empty:
-            return
         try:
             await roll_up(self._database.connection(), self._own_source(), time.time())
         except (sqlite3.Error, OSError) as error:
@@ -183,15 +208,37 @@ class SpendReplication:
             raise
 
     async def _read(self, request: ReadSpend, _: Caller) -> tuple[int, list[Row]]:
-        if self._database.is_empty and not self._spending.totals:
+        if self._database.is_empty and (request.has_backlog or not self._spending.totals):
             return 0, []
         try:
-            if not request.after:
+            if not request.after and not request.has_backlog:
                 await self._copy_own_rows()
             page = self._page(request.table, request.after)
         except (sqlite3.Error, OSError) as error:
             raise StorageError(f"cannot read model spend ({error}); {failed_writes.ADVICE}") from None
         return page[-1][0] if page else 0, [row[1:] for row in page]
+
+    async def _read_backlog(self, request: ReadSpendBacklog, _: Caller) -> SpendBacklog:
+        if request.after_hour is None and (self._spending.totals or not self._database.is_empty):
+            with suppress(sqlite3.Error, OSError, StorageError):  # the records then stay in the backlog
+                await self._copy_own_rows()
+        unwritten = self._spending.unwritten_calls
+        first_hour = self._database.changed_since
+        if first_hour is None or self._database.is_empty:
+            return SpendBacklog([], unwritten)
+        if request.after_hour is not None:
+            first_hour = max(first_hour, request.after_hour + 1)
+        try:
+            database = self._database.connection()
+            source = database.execute("SELECT id FROM source").fetchone()
+            if source is None:  # a restore could not tell these records from its own, and would count them twice
+                (stored,) = database.execute("SELECT coalesce(sum(calls), 0) FROM spent").fetchone()
+                return SpendBacklog([], unwritten + stored)
+            (hour,) = database.execute("SELECT min(hour) FROM spent WHERE hour >= ?", (first_hour,)).fetchone()
+            query = f"SELECT ?, {KEY}, {SUMS} FROM {ALL_ROWS} WHERE hour = ? GROUP BY {KEY}"  # noqa: S608
+            return SpendBacklog(database.execute(query, (*source, hour)).fetchall(), unwritten)
+        except (sqlite3.Error, OSError) as error:
+            raise StorageError(f"cannot read model spend ({error}); {failed_writes.ADVICE}") from None
 
     def _page(self, table: Table, after: int) -> list[Any]:
         query = f"SELECT * FROM {table} WHERE serial > ? ORDER BY serial LIMIT ?"  # noqa: S608 - one of Table

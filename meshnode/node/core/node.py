@@ -94,6 +94,7 @@ class CoreNode:
         self.absent_servers = AbsentServers(
             self.config.data_dir if self.config.role == "node" else None, self._failed_writes
         )
+        self.absent_servers.serve(self.mesh)
         self._parts: CoreComponents | None = None
         self._stack: AsyncExitStack | None = None
         self._pid: int | None = None  # of the process that started it

@@ -13,6 +13,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
+from meshnode.cluster.absent_servers import discard_absent_server, list_absent_servers
 from meshnode.core.text.suggestions import did_you_mean
 from meshnode.errors import InvalidInput, NoLeader
 from meshnode.gateway.http.request_body import parse_body
@@ -44,6 +45,9 @@ async def change_configuration(request: Request) -> Response:
         members.setdefault(one["node_id"], Member(name=one["name"], node_id=one["node_id"], state="dead", address=""))
     replicas = [*(status["voters"] or ()), *(status["learners"] or ())]
     copies = node.detached.redundancy.census if body.op == "remove" and "wait" in request.query_params else None
+    if copies is not None and copies.holders() <= members.keys():  # so no run depends on a forgotten server
+        for name in await list_absent_servers(node.mesh) - {one.name for one in members.values()}:
+            members[name] = Member(name=name, node_id=name, state="left", address="")
     absent = () if copies is None else absent_nodes(members.values(), copies.holders())
     target = resolve_target(body, members.values(), replicas, absent)
     leader = status["leader"]
@@ -54,7 +58,7 @@ async def change_configuration(request: Request) -> Response:
     if copies is not None:
         await copies.wait_until_replaced(target)
     if body.op == "remove" and target in members:
-        node.absent_servers.discard(members[target].name)
+        await discard_absent_server(node.mesh, members[target].name)
     status = node.status()
     shown = ("leader", "term", "voters", "learners", "durability")
     return json_response({key: status.get(key) for key in shown} | {"node": target})
