@@ -2,4 +2,5 @@
 
 records     the file format                    collect     gathers the records from all live nodes
 run_pages   copies runs between stores         restore     verifies a file, and starts a new epoch from it
+ended_runs  the results that a restore keeps
 """

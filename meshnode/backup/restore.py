@@ -1,14 +1,15 @@
 """Restores a backup into a stopped node, which becomes the only voter of a new epoch of the backup's mesh.
 
 The whole file is verified first. Runs and spend records are then merged into the node's stores, and the state is
-replaced last, so a restore that is interrupted can be repeated.
+replaced last, so a restore that is interrupted can be repeated. A run that has ended since the backup stays as it
+is; see `ended_runs`.
 """
 
 from __future__ import annotations
 
 import sqlite3
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Set
 from contextlib import ExitStack, closing
 from dataclasses import dataclass
 from pathlib import Path
@@ -17,14 +18,17 @@ from typing import BinaryIO
 import msgspec
 from msgspec.structs import replace
 
+from consensus.machines import formats
 from consensus.machines.composite import Machine, SnapshotRefused
 from consensus.machines.runs import ACTIVE, Copy
 from meshnode.backup import run_pages
+from meshnode.backup.ended_runs import EndedRuns, SavedRun, find_ended_runs
 from meshnode.backup.records import DamagedBackup, End, Header, RunPage, SpendRows, StateChunk, read_records
 from meshnode.core.decode_errors import UNDECODABLE
 from meshnode.core.host.atomic_files import write_atomic
 from meshnode.core.host.directory_lock import refuse_if_in_use
 from meshnode.core.node_identity import PEERS_FILE, REVOKED_FILE, load_identity, load_mesh_id, verify
+from meshnode.detached.stored_status import STATUS_PART, part_in, status_in
 from meshnode.errors import ConfigError, InvalidInput, StorageError
 from meshnode.evaluation.request_rows import KIND as JOB
 from meshnode.models.limits.spend_database import SpendDatabase
@@ -41,12 +45,13 @@ RUN_EPOCH_ORIGIN_S = 1_750_000_000
 
 @dataclass(frozen=True)
 class Contents:
-    """A verified backup. runs: the ids of its complete runs. warnings: what it lacks."""
+    """A verified backup. runs: the ids of its complete runs. warnings: what it lacks. detached: some of `runs`."""
 
     header: Header
     machine: Machine
     runs: frozenset[str]
     warnings: list[str]
+    detached: dict[str, SavedRun]
 
 
 @dataclass(frozen=True)
@@ -56,6 +61,7 @@ class Restored:
     node_id: str
     epoch: int
     aside: Path | None
+    ended: EndedRuns
 
 
 def verify_backup(file: BinaryIO) -> Contents:
@@ -63,16 +69,21 @@ def verify_backup(file: BinaryIO) -> Contents:
     records = read_records(file.read)
     header, machine, runs, warnings = next(records), Machine(verify=verify), set[str](), list[str]()
     assert isinstance(header, Header), "read_records checks the order"
+    detached: dict[str, SavedRun] = {}
 
     def state_chunks() -> Iterator[bytes]:
         for record in records:
             if isinstance(record, StateChunk):
                 yield record.data
             elif isinstance(record, RunPage):
-                run, _ = run_pages.decode_page(record)
+                run, delta = run_pages.decode_page(record)
                 check_run_id(record.run_id)
                 if run is not None and run.run_id != record.run_id:
                     raise DamagedBackup(f"run {record.run_id} has the description of another")
+                if run is not None and record.fence is not None:
+                    detached[record.run_id] = SavedRun(run)
+                if record.run_id in detached and part_in(delta, STATUS_PART) is not None:
+                    detached[record.run_id].epoch = status_in(delta).epoch
                 if record.next is None:
                     runs.add(record.run_id)
             elif isinstance(record, End):
@@ -82,7 +93,7 @@ def verify_backup(file: BinaryIO) -> Contents:
         machine.restore(state_chunks())  # reads to the end of the file
     except (SnapshotRefused, InvalidInput, *UNDECODABLE) as error:
         raise DamagedBackup(str(error)) from None
-    return Contents(header, machine, frozenset(runs), warnings)
+    return Contents(header, machine, frozenset(runs), warnings, {one: detached[one] for one in runs & detached.keys()})
 
 
 def check_target(contents: Contents, data_dir: Path) -> None:
@@ -108,13 +119,20 @@ def restore_backup(file: BinaryIO, contents: Contents, data_dir: Path, runs_url:
         if has_jobs and isinstance(store, SqlCopies) and not store.list_runs(limit=1):  # no earlier release uses it
             store.enable_chunks()
         epochs = _next_epochs(contents, store.fences() if isinstance(store, SqlCopies) else {})
+        own = Copy(store_id, node_id)
+        ended = EndedRuns()
+        if isinstance(store, SqlCopies):
+            _fence(store, epochs, contents.runs)  # so that no node which shares the store ends a run after the check
+            ended = find_ended_runs(contents.machine.runs, contents.detached, store, own, data_dir)
+            _fence(store, epochs, ended.kept - contents.runs)
+        written = contents.runs - ended.kept - ended.elsewhere
         spend = stack.enter_context(closing(SpendDatabase(data_dir)))
         try:
             file.seek(0)
             for record in read_records(file.read):
                 if isinstance(record, SpendRows):
                     _merge_spend(spend.connection(), record)
-                elif isinstance(record, RunPage) and record.run_id in contents.runs:
+                elif isinstance(record, RunPage) and record.run_id in written:
                     run_pages.write_page(store, record, fence_of(epochs.get(record.run_id, 0)))
             spend.connection().execute("PRAGMA synchronous = FULL")
             spend.connection().execute("PRAGMA wal_checkpoint")
@@ -124,13 +142,14 @@ def restore_backup(file: BinaryIO, contents: Contents, data_dir: Path, runs_url:
         except (OSError, sqlite3.Error) as error:
             raise StorageError(f"cannot restore into {data_dir} ({error}); fix that, and restore again") from None
         if isinstance(store, SqlCopies):
-            if removed := (contents.runs & epochs.keys()) - store.fences().keys():
+            if removed := ((written | ended.kept) & epochs.keys()) - store.fences().keys():
                 raise StorageError(
                     f"another node removed run {min(removed)} during the restore; stop the nodes that share this run "
                     "store, and restore again"
                 )
-            _take_over_runs(contents, Copy(store_id, node_id), epochs)
-        return Restored(node_id, *start_epoch(data_dir, header.mesh_id, node_id, contents.machine, header.term))
+            _take_over_runs(contents.machine, written | ended.kept, own, epochs, ended)
+        epoch, aside = start_epoch(data_dir, header.mesh_id, node_id, contents.machine, header.term)
+        return Restored(node_id, epoch, aside, ended)
 
 
 def _merge_spend(database: sqlite3.Connection, record: SpendRows) -> None:
@@ -158,8 +177,16 @@ def _next_epochs(contents: Contents, fences: dict[str, int]) -> dict[str, int]:
     }
 
 
-def _take_over_runs(contents: Contents, copy: Copy, epochs: dict[str, int]) -> None:
-    """Make the restored copy the only one of each detached run. The mesh adds a second one, and resumes the run."""
+def _fence(store: SqlCopies, epochs: dict[str, int], run_ids: Set[str]) -> None:
+    """Make the store's copies of these runs reject writes from the replaced history."""
+    for run_id, fence in store.fences().items():
+        if run_id in run_ids and run_id in epochs and fence != PRUNED:
+            store.put_copy(run_id, fence_of(epochs[run_id]), [])
+
+
+def _take_over_runs(machine: Machine, stored: Set[str], copy: Copy, epochs: dict[str, int], ended: EndedRuns) -> None:
+    """Make the restored copy the only one of each stored run. The mesh adds a second one, and resumes the run."""
+    current = [ended.records.get(record.run_id, record) for record in machine.runs]
     records = [
         replace(
             record,
@@ -169,10 +196,12 @@ def _take_over_runs(contents: Contents, copy: Copy, epochs: dict[str, int]) -> N
             epoch=epochs[record.run_id],
             sequence=0,
         )
-        if record.run_id in contents.runs
+        if record.run_id in stored
         else replace(record, epoch=epochs[record.run_id])  # so that it covers a copy from an earlier restore
-        if record.status == "deleted"
+        if record.status == "deleted" or record.run_id in ended.elsewhere
         else record
-        for record in contents.machine.runs
+        for record in current
     ]
-    contents.machine.runs.restore(msgspec.msgpack.encode(records))
+    machine.runs.restore(msgspec.msgpack.encode(records))
+    if ended.records and machine.format >= formats.RUN_ACCOUNTS:
+        machine.run_accounts.adopt()  # closes their accounts

@@ -3,19 +3,24 @@
 from __future__ import annotations
 
 import shlex
+import shutil
+import sys
+import tempfile
 import time
-from contextlib import suppress
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, BinaryIO
 
 import click
 
 from meshnode.cli.common.options import json_option, runs_option
-from meshnode.cli.common.output import print_json, print_status
+from meshnode.cli.common.output import print_json, print_status, reserve_stdout
 from meshnode.cli.connection.flags import mesh_options
 from meshnode.cli.connection.http_client import get, get_stream
 from meshnode.cli.connection.mesh_connection import MeshConnection
-from meshnode.core.host.atomic_files import AtomicFile
+from meshnode.core.host.atomic_files import AtomicFile, descriptor_of
 from meshnode.core.host.join_settings import resolve_node_path
 from meshnode.core.host.saved_mesh import load_saved_mesh
 from meshnode.core.text.counts import counted
@@ -23,26 +28,37 @@ from meshnode.errors import ConfigError, InvalidInput, MeshError, StorageError
 from meshnode.recovery import Reason
 
 if TYPE_CHECKING:
-    from meshnode.backup.restore import Contents
+    from meshnode.backup.ended_runs import EndedRuns
+    from meshnode.backup.restore import Contents, Restored
 
 PATH = click.Path(path_type=Path, dir_okay=False)
+FILE_OR_DASH = click.Path(dir_okay=False, allow_dash=True)  # a string, because a Path would turn ./- into -
 
 
 @click.command()
-@click.argument("file", type=PATH)
+@click.argument("file", type=FILE_OR_DASH)
 @mesh_options
 @json_option
-def backup(file: Path, node: MeshConnection, as_json: bool) -> None:
-    """Back up a running mesh to FILE.
+def backup(file: str, node: MeshConnection, as_json: bool) -> None:
+    """Back up a running mesh to FILE, or to standard output if FILE is -.
 
     The backup has the variables, API keys, limits, spend, promotions, runs and jobs of all live nodes, but no key
     files. It needs the node's token. FILE is readable by its owner only, and is replaced only by a complete backup.
     """
     from meshnode.backup.records import DamagedBackup, End, read_records
 
+    path = Path("/dev/stdout" if file == "-" else file)
+    is_stdout = descriptor_of(path) == 1
+    name = "standard output" if is_stdout else str(path)
+    if is_stdout and as_json:
+        raise ConfigError("the backup and --json cannot share standard output; omit --json, or name a file")
     size = 0
     try:
-        with AtomicFile(file) as pending:
+        with AtomicFile(path) as pending:
+            if pending.file.isatty():
+                raise ConfigError(f"{name} is a terminal, and a backup is binary; pipe or redirect it, or name a file")
+            if is_stdout:
+                reserve_stdout()
             with get_stream(node, "/backup") as response:
 
                 def copy(count: int) -> bytes:
@@ -51,39 +67,43 @@ def backup(file: Path, node: MeshConnection, as_json: bool) -> None:
                     try:
                         size += pending.file.write(data)
                     except OSError as error:  # not an error of the connection
-                        raise _unwritable(file, error) from None
+                        raise _unwritable(name, error) from None
                     return data
 
                 end = next(record for record in read_records(copy) if isinstance(record, End))
-            if end.damaged and file.is_file():  # it may have the last intact copies
-                raise _damaged(end.damaged, f"{file} was not replaced, so back up to a new file")
-            if end.unreachable and file.is_file():
-                raise MeshError(
-                    f"{file} was not replaced, because no copy of {counted(len(end.unreachable), 'run')}, such as "
-                    f"{end.unreachable[0]}, could be read; start their hosts, or back up to a new file"
-                )
+            if path.is_file() and not is_stdout:  # it may have the last intact copies
+                if end.damaged:
+                    raise _damaged(end.damaged, f"{name} was not replaced, so back up to a new file")
+                if end.unreachable:
+                    raise _unreachable(end.unreachable, f"{name} was not replaced", "back up to a new file")
             pending.commit()
     except DamagedBackup as error:
-        raise MeshError(f"no backup was written, because {error}; see the node's log, and retry") from None
+        outcome = "the backup on standard output is unusable" if is_stdout else "no backup was written"
+        raise MeshError(f"{outcome}, because {error}; see the node's log, and retry") from None
     except MeshError:
         raise
     except OSError as error:
-        raise _unwritable(file, error) from None
+        raise _unwritable(name, error) from None
     for warning in end.warnings:
         print_status(f"warning: {warning}")
+    if is_stdout:  # only the exit code can stop a script from replacing a more complete backup
+        if end.damaged:
+            raise _damaged(end.damaged, f"{name} has everything else")
+        if end.unreachable:
+            raise _unreachable(end.unreachable, "the backup is incomplete", "keep your earlier backup too")
     key_file = _key_file(node)
     if as_json:
-        print_json({"file": str(file), "bytes": size, "runs": end.runs, "warnings": end.warnings, "key_file": key_file})
+        print_json({"file": name, "bytes": size, "runs": end.runs, "warnings": end.warnings, "key_file": key_file})
     else:
-        print_status(f"{file} holds the shared state and spend (runs: {end.runs}, {size:,} bytes)")
+        print_status(f"{name} holds the shared state and spend (runs: {end.runs}, {size:,} bytes)")
         if key_file is not None:
             print_status(f"a restored mesh also needs its key, which is not in the backup: keep a copy of {key_file}")
     if end.damaged:
-        raise _damaged(end.damaged, f"{file} has everything else")
+        raise _damaged(end.damaged, f"{name} has everything else")
 
 
 @click.command()
-@click.argument("file", type=PATH)
+@click.argument("file", type=FILE_OR_DASH)
 @click.option(
     "--data-dir",
     metavar="DIR",
@@ -95,9 +115,9 @@ def backup(file: Path, node: MeshConnection, as_json: bool) -> None:
 @click.option("--dry-run", is_flag=True, help="Only verify and describe the backup.")
 @json_option
 def restore(
-    file: Path, data_dir: Path | None, config_file: Path | None, url: str | None, dry_run: bool, as_json: bool
+    file: str, data_dir: Path | None, config_file: Path | None, url: str | None, dry_run: bool, as_json: bool
 ) -> None:
-    """Restore a mesh from the backup in FILE.
+    """Restore a mesh from the backup in FILE, or on standard input if FILE is -.
 
     Run it on one host, as the node's user, while that node is stopped. The node then starts as the only voter of a new
     epoch, and every node that it reaches follows it. Their runs stay visible, and their earlier state is kept in their
@@ -112,32 +132,37 @@ def restore(
     own_dir = None if dry_run or data_dir else load(config_file).data_dir
     if not dry_run and not (data_dir or own_dir or saved_dir):
         raise ConfigError("a restore needs a data directory; name the node's, or a new one, with --data-dir")
+    name = "standard input" if file == "-" else file
     try:
-        with file.open("rb") as opened:
-            if not opened.seekable():
-                raise InvalidInput(f"{file} must be a regular file, because it is read twice")
+        with _open_seekable(file, name) as opened:
             contents = verify_backup(opened)
             report = _describe(contents)
             is_saved = saved is not None and saved.mesh_id == contents.header.mesh_id and config_file is None
             data_dir = data_dir or (saved_dir if is_saved else own_dir or saved_dir)
             done = None if dry_run or data_dir is None else restore_backup(opened, contents, data_dir, url)
     except DamagedBackup as error:
-        raise InvalidInput(f"{file} is not a usable backup, so nothing was changed: {error}") from None
+        raise InvalidInput(f"{name} is not a usable backup, so nothing was changed: {error}") from None
     except MeshError:
         raise
     except OSError as error:
-        raise InvalidInput(f"cannot read {file}: {error.strerror}") from None
+        raise InvalidInput(f"cannot read {name}: {error.strerror}") from None
+    report["warnings"] += _run_warnings(contents, done)
     for warning in report["warnings"]:
         print_status(f"warning: {warning}")
     if as_json:
-        aside = None if done is None or done.aside is None else str(done.aside)
-        print_json(report | ({} if done is None else {"node_id": done.node_id, "epoch": done.epoch, "aside": aside}))
+        if done is not None:
+            aside = None if done.aside is None else str(done.aside)
+            ended = {run_id: record.status for run_id, record in done.ended.records.items()}
+            report |= {"node_id": done.node_id, "epoch": done.epoch, "aside": aside, "ended_runs": ended}
+        print_json(report)
         return
-    counts = ", ".join(f"{name}: {report[name]}" for name in ("variables", "keys", "limits", "runs"))
+    counts = ", ".join(f"{key}: {report[key]}" for key in ("variables", "keys", "limits", "runs"))
     if done is None:
-        print_status(f"{file} is intact: mesh {report['mesh_id']} ({counts}); nothing was changed")
+        print_status(f"{name} is intact: mesh {report['mesh_id']} ({counts}); nothing was changed")
         return
     print_status(f"{data_dir} holds a new epoch of mesh {report['mesh_id']} ({counts})")
+    if done.ended.records:
+        print_status(_describe_ended(done.ended))
     if done.aside is not None:
         print_status(f"its earlier state is kept in {done.aside}")
     if saved_dir is not None and data_dir is not None and data_dir.resolve() == saved_dir.resolve():
@@ -149,6 +174,27 @@ def restore(
         )
 
 
+@contextmanager
+def _open_seekable(file: str, name: str) -> Iterator[BinaryIO]:
+    """Open a backup, which a restore reads twice. A stream is first copied to a temporary file that has no name."""
+    with ExitStack() as stack:
+        source = sys.stdin.buffer if file == "-" else stack.enter_context(open(file, "rb"))
+        if source.isatty():
+            raise ConfigError(f"{name} is a terminal; pipe a backup into the command, or name a file")
+        if source.seekable() and source.tell() == 0:
+            yield source
+            return
+        try:
+            copy = stack.enter_context(tempfile.TemporaryFile())
+            shutil.copyfileobj(source, copy)
+            copy.seek(0)
+        except OSError as error:
+            raise StorageError(
+                f"cannot copy {name} to a temporary file: {error.strerror}; set TMPDIR to a folder with room"
+            ) from None
+        yield copy
+
+
 def _key_file(connection: MeshConnection) -> str | None:
     """Return the path of the mesh key on the machine of the node that made the backup, if the mesh has a key."""
     with suppress(MeshError):  # the backup is complete without it
@@ -158,8 +204,6 @@ def _key_file(connection: MeshConnection) -> str | None:
 
 
 def _describe(contents: Contents) -> dict[str, Any]:
-    from consensus.machines.runs import ACTIVE
-
     machine, header = contents.machine, contents.header
     taken = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(header.created))
     warnings = [
@@ -167,9 +211,6 @@ def _describe(contents: Contents) -> dict[str, Any]:
         "budgets allow that money again; repeat the revocations, and check `meshnode spend`",
         *contents.warnings,
     ]
-    if active := sum(record.status in ACTIVE for record in machine.runs):
-        warnings.append(f"runs and jobs that were in progress will continue from the backup: {active}")
-        warnings.append("start the other hosts before this one, so that jobs can replay the responses recorded since")
     return {
         "mesh_id": header.mesh_id,
         "created": header.created,
@@ -182,11 +223,47 @@ def _describe(contents: Contents) -> dict[str, Any]:
     }
 
 
+def _describe_ended(ended: EndedRuns) -> str:
+    counts = Counter(record.status for record in ended.records.values())
+    statuses = ", ".join(f"{status}: {count}" for status, count in sorted(counts.items()))
+    elsewhere = f"; stored on other hosts: {len(ended.elsewhere)}" if ended.elsewhere else ""
+    return f"runs and jobs that have ended since the backup keep their results ({statuses}{elsewhere})"
+
+
+def _run_warnings(contents: Contents, done: Restored | None) -> list[str]:
+    """Warn of the runs that will continue. done: None for a dry run, which does not look for those that have ended."""
+    from consensus.machines.runs import ACTIVE
+
+    warnings = []
+    active = sum(record.status in ACTIVE for record in contents.machine.runs)
+    if active:
+        unless = ", unless they have ended since" if done is None else ""
+        warnings.append(f"runs and jobs that were in progress will continue from the backup{unless}: {active}")
+        warnings.append("start the other hosts before this one, so that jobs can replay the responses recorded since")
+    repeated = [] if done is None else done.ended.repeated
+    if repeated:
+        warnings.append(
+            f"this run store has no intact copy of {counted(len(repeated), 'run')} that finished after the backup, "
+            f"such as {repeated[0]}; the backup's version replaces the copies on other hosts, so save the results with "
+            "`meshnode runs wait` before you start this node"
+        )
+    return warnings
+
+
+def _unreachable(runs: list[str], outcome: str, advice: str) -> MeshError:
+    return MeshError(
+        f"{outcome}, because no copy of {counted(len(runs), 'run')}, such as {runs[0]}, could be read; "
+        f"start their hosts, or {advice}"
+    )
+
+
 def _damaged(runs: list[str], outcome: str) -> StorageError:
     which = f"run {runs[0]} is" if len(runs) == 1 else f"{len(runs):,} runs, such as {runs[0]}, are"
     advice = "start the host of another copy, restore an earlier backup, or use `meshnode runs delete`"
     return StorageError(f"{which} damaged; {outcome}; {advice}", reason=Reason.DAMAGED)
 
 
-def _unwritable(file: Path, error: OSError) -> StorageError:
-    return StorageError(f"cannot write {file}: {error.strerror}; choose another place, or free some space")
+def _unwritable(name: str, error: OSError) -> StorageError:
+    if isinstance(error, BrokenPipeError):
+        return StorageError(f"the backup is incomplete, because the reader of {name} closed it; check that command")
+    return StorageError(f"cannot write {name}: {error.strerror}; choose another place, or free some space")

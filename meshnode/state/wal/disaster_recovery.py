@@ -98,8 +98,16 @@ def recover(data_dir: Path) -> RecoveryResult:
     before = summarize_log(data_dir)
     if not before.last_index:
         raise ConfigError(f"{data_dir}: this node's log is empty; recover from another node, or use `meshnode restore`")
+    machine, term = replay_log(data_dir)
+    _, aside = start_epoch(data_dir, before.mesh_id, before.node_id, machine, term)
+    return RecoveryResult(before, before.mesh_id, aside)
+
+
+def replay_log(data_dir: Path) -> tuple[Machine, int]:
+    """Return a stopped node's state after its whole log, and its term. Raises ConfigError or StorageError."""
+    node_id, mesh_id = _owner(data_dir)
     machine = Machine(verify=verify)
-    store = open_raft_store(data_dir / RAFT, before.mesh_id, before.node_id, is_first=False)
+    store = open_raft_store(data_dir / RAFT, mesh_id, node_id, is_first=False)
     stored = store.stored
     try:
         if stored.snapshot.index:
@@ -113,8 +121,7 @@ def recover(data_dir: Path) -> RecoveryResult:
             machine.apply(index, entry.data)
     if machine.format > formats.NEWEST:
         raise ConfigError(f"{data_dir}: {formats.too_new(machine.format)}")
-    _, aside = start_epoch(data_dir, before.mesh_id, before.node_id, machine, stored.hard_state.term)
-    return RecoveryResult(before, before.mesh_id, aside)
+    return machine, stored.hard_state.term
 
 
 def forget(data_dir: Path) -> Path | None:

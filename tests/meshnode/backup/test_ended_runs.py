@@ -1,0 +1,114 @@
+"""A restore keeps the outcomes of detached runs that have ended since the backup."""
+
+import asyncio
+import io
+import shutil
+
+import pytest
+
+from meshnode.backup.restore import restore_backup, verify_backup
+from tests.meshnode.backup.test_backup import file_of
+from tests.meshnode.backup.test_collect import take
+from tests.meshnode.detached.test_runs import EXAMPLES
+from tests.meshnode.detached.test_runs import lab as lab
+from tests.support.waiting import until
+
+
+@pytest.fixture
+async def server(lab, monkeypatch):
+    monkeypatch.setenv("MESHNODE_RUNS", f"sqlite:///{lab.folder}/a.db")
+    return await lab.start("a", data_dir=lab.folder / "a")
+
+
+async def submit(node):
+    return await node.detached.evaluate("echo", EXAMPLES)
+
+
+async def restore(lab, backup, name="a", *, loses_state=False):
+    await lab.nodes.running.pop(name).stop()
+    if loses_state:
+        shutil.rmtree(lab.folder / name)
+    file = io.BytesIO(file_of(*backup))
+    url = f"sqlite:///{lab.folder}/{name}.db"
+    restored = await asyncio.to_thread(restore_backup, file, verify_backup(file), lab.folder / name, url)
+    node = await lab.start(name, data_dir=lab.folder / name)
+    await node.mesh.state.barrier("linearizable")
+    return node, restored.ended
+
+
+def record_of(node, run):
+    return node.mesh.state.machine.runs.get(run.id)
+
+
+@pytest.mark.parametrize("loses_state", [False, True])
+async def test_a_run_that_has_finished_since_is_not_repeated(lab, server, loses_state):
+    run = await submit(server)
+    backup = await take(server)
+    lab.gate.set()
+    result = await run.wait()
+    node = server
+    for _ in range(2):
+        node, ended = await restore(lab, backup, loses_state=loses_state)
+        record = record_of(node, run)
+        assert (ended.kept, record.status, record.done, record.score) == ({run.id}, "done", 40, result.score)
+        assert await (await node.detached.get(run.id)).wait() == result
+    assert set(lab.calls.values()) == {1}
+
+
+async def test_the_result_of_a_later_retry_stays_and_a_later_backup_replaces_an_earlier_one(lab, server):
+    lab.gate.set()
+    lab.errors[1] = ValueError("once")
+    run = await submit(server)
+    first = await run.wait()
+    earlier = await take(server)
+    lab.errors.clear()
+    await run.resume(retry_failed=True)
+    second = await run.wait()
+    later = await take(server)
+    assert second.score > first.score
+
+    node, _ = await restore(lab, earlier)
+    assert await (await node.detached.get(run.id)).wait() == second
+
+    await (await node.detached.get(run.id)).delete()
+    await until(lambda: not lab.count("a"), "the deletion")
+    for backup, expected in ((earlier, first), (later, second)):
+        node, ended = await restore(lab, backup)
+        assert (await (await node.detached.get(run.id)).wait(), ended.records) == (expected, {})
+
+
+async def test_a_canceled_run_stays_canceled(lab, server, monkeypatch):
+    monkeypatch.setattr("meshnode.detached.ownership.CANCEL_GRACE_S", 0.0)
+    run = await submit(server)
+    backup = await take(server)
+    await run.cancel()
+    node, _ = await restore(lab, backup)
+    assert record_of(node, run).status == "cancelled"
+
+
+@pytest.mark.parametrize("loses_state", [False, True])
+async def test_a_run_that_the_stop_has_interrupted_continues(lab, server, monkeypatch, loses_state):
+    monkeypatch.setattr("meshnode.detached.ownership.PAUSE_GRACE_S", 0.0)
+    run = await submit(server)
+    backup = await take(server)
+    await until(lambda: lab.count("a"), "the first rows")
+    node, ended = await restore(lab, backup, loses_state=loses_state)
+    assert not ended.records
+    lab.gate.set()
+    assert (await (await node.detached.get(run.id)).wait()).score == 75.0
+
+
+async def test_a_result_on_other_hosts_stays_there(lab, server):
+    await lab.start("b", data_dir=lab.folder / "b")
+    run = await submit(server)
+    await until(lambda: len(record_of(server, run).copies) == 2, "both copies")
+    backup = await take(server)
+    lab.gate.set()
+    result = await run.wait()
+    third = await lab.start("c", data_dir=lab.folder / "c")
+    await until(lambda: third.node_id in third.status()["voters"], "the third vote")
+    await third.mesh.state.barrier("linearizable")
+    node, ended = await restore(lab, backup, "c")
+    assert ended.elsewhere == {run.id}
+    assert await (await node.detached.get(run.id)).wait() == result
+    assert set(lab.calls.values()) == {1}
