@@ -27,6 +27,8 @@ DEFERRED = {
     "meshnode.core.run_warnings": ("structlog", "meshnode.core.logs"),
     # An older DSPy requires a gepa that lacks these modules.
     "meshnode.integrations.dspy.wide_gepa": ("meshnode.optimization.reflective.wide_steps",),
+    # Only a worker that has already imported LiteLLM needs it.
+    "meshnode.integrations.dspy_patches.media_guard": ("litellm",),
     # Memory budget of an idle node: chardet and SQLAlchemy are large.
     "meshnode.evaluation.datasets.workbook": ("openpyxl",),
     "meshnode.optimization.reflective.strategy": ("meshnode.optimization.reflective.adapter",),

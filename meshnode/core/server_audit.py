@@ -18,6 +18,7 @@ from meshnode.errors import MeshError, OutcomeUnknown, UnknownMethod
 from meshnode.mesh import Caller, Member, Mesh, Request
 
 TIMEOUT_S = 5.0
+MAX_FAILURES = 2  # a client that is cut off must not wait for every server
 
 
 class WriteAuditRecord(Request[None], array_like=True, frozen=True):
@@ -53,9 +54,9 @@ def serve_audit_records(mesh: Mesh) -> None:
 
 async def audit_on_server(mesh: Mesh, action: str, *, target: str, **details: Any) -> None:
     """Like `audit`, in this node's log if it is a server, and otherwise in a server's. Raises no MeshError."""
-    has_failed = False
+    failures = 0
     for server in _servers(mesh):
-        if server.node_id == mesh.me.node_id:
+        if server.node_id == mesh.me.node_id or failures == MAX_FAILURES:
             break
         message = WriteAuditRecord(Actor(*map(readable, current_actor())), action, target, details)
         try:
@@ -63,11 +64,11 @@ async def audit_on_server(mesh: Mesh, action: str, *, target: str, **details: An
         except UnknownMethod:  # an earlier release
             continue
         except MeshError:
-            has_failed = True
+            failures += 1
         else:
             return
     # Among servers of an earlier release, a temporary client would otherwise print a record for every command.
-    if has_failed or mesh.me.role == "node" or not mesh.me.diskless:
+    if failures or mesh.me.role == "node" or not mesh.me.diskless:
         audit(action, target=target, **details)
 
 

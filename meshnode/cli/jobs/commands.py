@@ -362,7 +362,9 @@ def _upload(packed: Package, node: MeshConnection) -> dict[str, Any]:
         yield msgspec.json.encode(msgspec.structs.replace(packed.request, submitters_secrets=[])) + b"\n"
         yield from project_chunks(packed.folder, packed.request.project)
 
-    headers = {HIDDEN_HEADER: json.dumps(packed.request.submitters_secrets)}
+    headers = {}
+    if packed.request.submitters_secrets:
+        headers[HIDDEN_HEADER] = json.dumps(packed.request.submitters_secrets)
     [status] = post_lines(
         node, "/sweeps" if packed.request.each else "/jobs", body(), headers=headers, timeout_s=UPLOAD_S
     )

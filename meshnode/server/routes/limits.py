@@ -20,7 +20,7 @@ from starlette.routing import Route
 from consensus.machines.composite import Machine
 from consensus.machines.ledger import NANO, NONE, Account, Limit, Period, Rules
 from consensus.machines.runs import sweep_of
-from meshnode.core.audit import audit
+from meshnode.core.server_audit import audit_on_server
 from meshnode.detached.follow_up import resume_covered_runs
 from meshnode.errors import InvalidInput
 from meshnode.gateway.http.request_body import parse_body
@@ -83,7 +83,7 @@ async def set_limit(request: Request) -> Response:
     state = node.mesh.state
     if given.get("end"):
         remaining = limit_fields(await end(node.mesh, account))
-        audit("limit.remove", target=account, **remaining)
+        await audit_on_server(node.mesh, "limit.remove", target=account, **remaining)
         await resume_covered_runs(node.mesh)
         return json_response(remaining)
     rules = read_rules(given)
@@ -96,7 +96,7 @@ async def set_limit(request: Request) -> Response:
         account = _spelling_in_use(state.machine, account)
     known = state.machine.ledger.get(account)
     limited = await commit_limit(state, Limit(account, rules if known is None else rules.over(known.ordered)))
-    audit("limit.set", target=account, **limit_fields(limited.rules))
+    await audit_on_server(node.mesh, "limit.set", target=account, **limit_fields(limited.rules))
     await resume_covered_runs(node.mesh)
     lost = "this budget and its spend are lost" if limited.rules.money else "this limit is lost"
     return json_response(limit_fields(limited.rules) | persistence_warning(node, lost))

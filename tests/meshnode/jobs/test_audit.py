@@ -67,6 +67,17 @@ async def test_a_clients_changes_are_audited_once_on_a_server(lab, audited, kind
     assert set(audited("target", "via")) == {(run.id, "laptop")}
 
 
+async def test_a_budget_that_a_client_sets_is_audited_on_a_server(lab, audited):  # noqa: F811
+    await lab.start("host")
+    laptop = await lab.start("laptop", accepts=False, role="client", http=True)
+    await post(laptop, "/models/limits", {"user": "carol", "budget": "500/day"})
+    await post(laptop, "/models/limits", {"user": "carol", "end": True})
+    assert audited("action", "claimed_user", "budget_usd", "via") == [
+        ("limit.set", "dave", 500, "laptop"),
+        ("limit.remove", "dave", None, "laptop"),
+    ]
+
+
 async def test_a_client_skips_servers_that_cannot_take_a_record(lab, audited, monkeypatch):  # noqa: F811
     def fail(_message, _caller):
         raise Unreachable("it is starting")
