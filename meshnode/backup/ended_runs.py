@@ -40,8 +40,8 @@ class EndedRuns:
     """The runs that have ended since a backup.
 
     records: their records with the later outcomes, by id. kept: those whose copy in this store is newer than the
-    backup's. elsewhere: those whose copies are on other hosts. repeated: runs that are done, but go back to the
-    backup, because this host has lost its copy.
+    backup's. elsewhere: those whose copies are on other hosts. repeated: runs that are done, but whose copy this
+    host has lost. They run again unless `meshnode.detached.restored_runs` finds another.
     """
 
     records: dict[str, RunRecord] = field(default_factory=dict)

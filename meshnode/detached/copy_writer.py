@@ -174,6 +174,11 @@ class CopyWriter:
                 await self._copy_to(successor, replaces_own=self._is_mirror_steadier())
             await self._pass_ownership(successor)
 
+    async def defer_to(self, copy: Copy) -> None:
+        """List only another node's copy, which is ahead of this one, and close this writer."""
+        await self._commit((copy,))
+        self.close()
+
     async def drop_absent_mirror(self) -> None:
         """Give up a mirror whose node is gone, without waiting for a write to it to time out."""
         if self._mirror and all(one.node_id != self._mirror.copy.node for one in self._placement.candidates()):

@@ -244,8 +244,7 @@ def _run_warnings(contents: Contents, done: Restored | None) -> list[str]:
     if repeated:
         warnings.append(
             f"this run store has no intact copy of {counted(len(repeated), 'run')} that finished after the backup, "
-            f"such as {repeated[0]}; the backup's version replaces the copies on other hosts, so save the results with "
-            "`meshnode runs wait` before you start this node"
+            f"such as {repeated[0]}; start the hosts of the other copies before this one, or those runs are repeated"
         )
     return warnings
 

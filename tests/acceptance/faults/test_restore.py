@@ -117,14 +117,17 @@ for number in range(20):
     while number == 3 and not os.path.exists("{tmp_path}/gate"):
         time.sleep(0.05)
     ask(f"question {{number}}", "gpt-4o-mini")
+while not os.path.exists("{tmp_path}/end"):
+    time.sleep(0.05)
 """)
     server("submit --folder project --name long --budget-usd 1 job.py")
     wait_until(lambda: server.json("runs status long")["done"] == 3, "the first responses")
     server("backup early")
     (tmp_path / "gate").touch()
-    server("runs wait long")
+    wait_until(lambda: server.json("runs status long")["done"] == 20, "all responses")
 
     server("down")
+    (tmp_path / "end").touch()
     server.environment["MESHNODE_RUNS"] = f"sqlite:///{tmp_path}/second.db"
     server("restore early")
     server("up")

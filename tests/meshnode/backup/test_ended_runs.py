@@ -112,3 +112,36 @@ async def test_a_result_on_other_hosts_stays_there(lab, server):
     assert ended.elsewhere == {run.id}
     assert await (await node.detached.get(run.id)).wait() == result
     assert set(lab.calls.values()) == {1}
+
+
+@pytest.mark.parametrize("is_paused", [False, True])
+async def test_a_survivor_supplies_the_result_after_the_loss_of_a_disk(lab, server, monkeypatch, is_paused):
+    monkeypatch.setattr("meshnode.detached.ownership.PAUSE_GRACE_S", 0.0)
+    survivor = await lab.start("b", data_dir=lab.folder / "b")
+    run = await submit(server)
+    await until(lambda: len(record_of(server, run).copies) == 2, "both copies")
+    if is_paused:
+        await run.pause()
+    backup = await take(server)
+    await run.resume()
+    lab.gate.set()
+    result = await run.wait()
+    calls = lab.calls.copy()
+    await lab.nodes.running.pop("a").stop()
+    for file in lab.folder.glob("a.db*"):
+        file.unlink()
+    shutil.rmtree(lab.folder / "a")
+    file = io.BytesIO(file_of(*backup))
+    await asyncio.to_thread(restore_backup, file, verify_backup(file), lab.folder / "a", f"sqlite:///{lab.folder}/a.db")
+    node = await lab.start("a", data_dir=lab.folder / "a")
+
+    def holders():
+        record = record_of(node, run)
+        return record and [copy.node for copy in record.copies]
+
+    await until(lambda: holders() == [survivor.node_id, node.node_id], "two copies of the result")
+    restored = await node.detached.get(run.id)
+    if is_paused:
+        await restored.resume()
+    assert ((await restored.wait()).score, lab.calls) == (result.score, calls)
+    assert record_of(node, run).done == len(EXAMPLES)
