@@ -375,6 +375,7 @@ def test_the_lease_of_a_killed_command_is_named_with_its_remedy(user):
         lease = re.search(r"[\d.]+ USD is leased to \S+, which stopped responding", warning)[0]
         assert (rejected.returncode, lease in rejected.stderr) == (1, True)
         assert user.run(warning.split("`")[-2], {}).returncode == 0
+        assert "raise" not in user.run("meshnode models limit", {}).stderr
         assert user.run("meshnode exec -- python script.py").returncode == 0
 
 

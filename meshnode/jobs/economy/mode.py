@@ -185,7 +185,8 @@ class Economy:
             raise Overloaded("the job is stopping, so it sends no new request")
 
     def _count_eligible(self, _: BaseException | None, usage: Usage | None) -> None:
-        self._receipt.eligible_usd += ((usage and usage.money) or 0) / NANO
+        if usage is not None and not usage.estimated:
+            self._receipt.eligible_usd += (usage.money or 0) / NANO
 
     def _count(self, changes: _Changes | None, _: BaseException | None, usage: Usage | None) -> None:
         """Add a response to the receipt. Other amounts are derived from its cost, so that configured prices apply."""

@@ -27,7 +27,7 @@ from meshnode.models.request_types import Call
 from meshnode.programs.tasks.model_requests import clock_stopped
 
 LEASE_WAIT_S = 1.0
-_ESTIMATE_MARGIN = 1.1  # on a long prompt's estimated tokens, for the part that is new
+_ESTIMATE_MARGIN = 1.05  # on a long prompt's estimated tokens, for the part that is new
 MAX_CALLERS = 256  # whose traffic an endpoint remembers
 
 
@@ -260,12 +260,12 @@ class AdmissionControl:
         A lower output limit is preferred if the output then still gets half of that.
         """
         reservations = self.reservations
-        if reservations is None or admission.charge.money <= left:
+        if reservations is None or admission.traffic is None or admission.charge.money <= left:
             return
         may_lower = admission.sizing is not None and admission.sizing.may_use_rest
         if may_lower and 2 * reservations.visible_cost(admission.asked, 0) <= left:
             return
-        admission.asked = reservations.with_estimated_text(admission.asked, _ESTIMATE_MARGIN)
+        admission.asked = admission.asked.with_estimated_text(_ESTIMATE_MARGIN * admission.traffic.tokens_per_byte)
         self._set_charge(admission, admission.asked)
 
     def _refit_long_prompt(self, admission: AdmittedRequest) -> bool:

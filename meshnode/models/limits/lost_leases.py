@@ -6,24 +6,16 @@ from typing import NamedTuple
 
 from consensus.machines.ledger import NANO, SILENT_MS, Period
 from meshnode.core.text.money import dollars
-from meshnode.mesh import Mesh
+from meshnode.mesh import Member, Mesh
 
 MAX_NAMES = 3
 
 
 class LostLeases(NamedTuple):
-    """The unspent leases of unresponsive nodes. money: their sum in nanodollars."""
+    """The unspent leases of unresponsive members. money: their sum in nanodollars. description: a clause for users."""
 
     money: int
-    nodes: list[str]
-
-    def describe(self) -> str:
-        """Return a clause about the amount, and whether it can be recovered."""
-        names = ", ".join(self.nodes[:MAX_NAMES])
-        if len(self.nodes) > MAX_NAMES:
-            names += " and others"
-        recovery = "restarting a node returns its lease, but that of a killed command is lost"
-        return f"{dollars(self.money / NANO)} is leased to {names}, which stopped responding ({recovery})"
+    description: str
 
 
 def lost_leases(mesh: Mesh, period: Period) -> LostLeases | None:
@@ -33,13 +25,27 @@ def lost_leases(mesh: Mesh, period: Period) -> LostLeases | None:
     """
     silent_ms = mesh.state.machine.log_ms - SILENT_MS
     members = {one.node_id: one for one in mesh.members()}
-    money = 0
-    names = []
+    lost = []
     for node_id, lease in period.purses.items():
         member = members.get(node_id)
         is_present = member is not None and member.state in ("alive", "suspect")
-        if lease.held == lease.spent or node_id == mesh.me.node_id or (is_present and lease.heard_ms >= silent_ms):
-            continue
-        money += lease.held - lease.spent
-        names.append(node_id[:8] if member is None else member.name)
-    return LostLeases(money, sorted(names)) if money else None
+        is_reporting = node_id == mesh.me.node_id or (is_present and lease.heard_ms >= silent_ms)
+        if lease.held > lease.spent and not is_reporting:
+            lost.append((lease.held - lease.spent, node_id))
+    if not lost:
+        return None
+    lost.sort(reverse=True)
+    clauses = [_describe(money, node_id, members.get(node_id)) for money, node_id in lost[:MAX_NAMES]]
+    if len(lost) > MAX_NAMES:
+        clauses.append(f"{dollars(sum(money for money, _ in lost[MAX_NAMES:]) / NANO)} is leased to others")
+    return LostLeases(sum(money for money, _ in lost), "; ".join(clauses))
+
+
+def _describe(money: int, node_id: str, member: Member | None) -> str:
+    name = node_id[:8] if member is None else member.name
+    lease = f"{dollars(money / NANO)} is leased to {name}, which stopped responding"
+    if member is None:
+        return f"{lease}, and is lost unless that node returns"
+    if member.diskless:
+        return f"{lease}, and is lost if that command or node was killed"
+    return f"{lease}, until you restart or reconnect that node"

@@ -36,6 +36,7 @@ from meshnode.recovery import Reason
 log = get_logger("meshnode.models")
 
 MAX_SUPPLIED_PRICES = 16
+_UNREPORTED_MARGIN = 2.5  # on a long prompt's estimated tokens, which no response will correct
 
 
 class SenderDied(Exception):
@@ -219,7 +220,7 @@ class _LimitedBackend:
             if counted is usage:
                 self._estimator.learn(clock(), admission.profile, usage)
                 if admission.traffic is not None:
-                    admission.traffic.outputs.append(usage.completion // admission.profile.choices)
+                    admission.traffic.learn(admission.profile, usage)
             if reserved and cost is not None and self._reservations is not None:
                 if is_lost:
                     cost = max(cost, admission.charge.if_lost)
@@ -242,11 +243,14 @@ class _LimitedBackend:
         self, call: Call, admission: AdmittedRequest, reported: Usage, reservations: Reservations
     ) -> int:
         """Estimate the cost of a request without final usage, at most its reservation."""
-        profile = admission.profile
+        traffic = admission.traffic
+        assert traffic is not None, "a request that reserves money has a caller"
+        profile = admission.profile.with_estimated_text(_UNREPORTED_MARGIN * traffic.tokens_per_byte)
         reserved = admission.estimate + admission.excess
         is_stream = call.stream or reported.completion > 0  # a direct request does not say so
         if is_stream and not profile.is_background:
-            output = self._estimator.unfinished_output(profile, reported.completion, clock() - admission.sent_s)
+            duration_s = clock() - admission.sent_s
+            output = self._estimator.unfinished_output(profile, reported.completion, traffic.needed, duration_s)
         elif reported.prompt:
             output = self._estimator.longest_output(profile)
         else:

@@ -39,6 +39,7 @@ from msgspec.structs import replace
 
 from meshnode.models.limits.request_profile import RequestProfile
 from meshnode.models.limits.reservations import Reservations
+from meshnode.models.request_types import Usage
 
 MAX_SENDS = 3  # the last one may use all that is left
 SHARES = 48  # a budget is divided for at least this many concurrent requests
@@ -49,6 +50,7 @@ USABLE_SHARE = 31 / 32
 _UNCHANGED_SHARE = 0.8  # the rest is left to requests that have not arrived yet
 _FIRST_FLOOR = 2048  # output tokens, until responses show what is needed
 _RECENT = 32
+_ENGLISH_TOKENS_PER_BYTE = 0.25
 _GROWTH = 8  # of the limit after a cut
 
 
@@ -90,6 +92,7 @@ class Traffic:
 
     waiting: those that are being sized or wait for quota. unreserved: their worst cases, plus the amounts by which
     those in flight were lowered. gather_s: how long the first request of the next burst waits for the others.
+    tokens_per_byte: of its last long prompt that had only text. Other callers' prompts may be much denser.
     """
 
     def __init__(self) -> None:
@@ -97,6 +100,14 @@ class Traffic:
         self.unreserved = 0
         self.gather_s = FIRST_GATHER_S
         self.outputs: deque[int] = deque(maxlen=_RECENT)  # tokens per choice
+        self.tokens_per_byte = _ENGLISH_TOKENS_PER_BYTE
+
+    def learn(self, profile: RequestProfile, usage: Usage) -> None:
+        """Record the usage that a server has reported."""
+        self.outputs.append(usage.completion // profile.choices)
+        is_only_text = not (profile.media_tokens or profile.has_hidden_input or profile.previous_response)
+        if profile.has_long_text and is_only_text and usage.prompt:
+            self.tokens_per_byte = usage.prompt / profile.text_bytes
 
     @property
     def needed(self) -> int:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import re
 from typing import Any
 
@@ -77,6 +78,12 @@ class RequestProfile(msgspec.Struct):
     def has_long_text(self) -> bool:
         """Whether `text_tokens` may be set."""
         return self.text_bytes > _LONG_TEXT_BYTES
+
+    def with_estimated_text(self, tokens_per_byte: float) -> RequestProfile:
+        """Return a profile whose text, if it is long, counts at this rate."""
+        if not self.has_long_text:
+            return self
+        return msgspec.structs.replace(self, text_tokens=math.ceil(self.text_bytes * min(tokens_per_byte, 1.0)))
 
 
 class _Tool(msgspec.Struct):

@@ -15,7 +15,6 @@ dollars of a budget, so `admission` falls back on an estimate where that bound d
 from __future__ import annotations
 
 import asyncio
-import math
 from bisect import bisect_right
 from collections import Counter
 from typing import Literal, TypeAlias
@@ -33,7 +32,6 @@ Risk: TypeAlias = Literal["none", "output", "media", "hidden input"]
 MAX_CONCURRENT: dict[Risk, int] = {"output": 64, "media": 16, "hidden input": 4}
 _CONTEXT_TOKENS = 1_000_000  # assumed for a model whose context window is not listed
 _TOOL_PROMPT_TOKENS = 2000  # vendors add instructions to a request that has tools
-_UNREPORTED_MARGIN = 2.0  # on a long prompt's estimate, which no response will correct
 _EXCESS_S = 600.0  # an excess expires, or it could reject all the requests that would correct it
 
 
@@ -64,18 +62,11 @@ class Reservations:
         """Return the estimate of a request whose number of output tokens is known."""
         return self._cost(profile, self._prompt(profile), output)
 
-    def with_estimated_text(self, profile: RequestProfile, margin: float) -> RequestProfile:
-        """Return a profile whose text, if it is long, counts as its estimated tokens times a margin."""
-        if not profile.has_long_text:
-            return profile
-        tokens = math.ceil(margin * self._estimator.text(profile))
-        return replace(profile, text_tokens=min(tokens, profile.text_bytes))
-
     def unfinished_cost(self, profile: RequestProfile, reported: Usage, output: int, excess: int) -> int:
         """Return the cost of a request without final usage, for an assumed number of output tokens."""
         if reported.prompt and self.risk(profile) != "hidden input":
             return self._price.of(replace(reported, completion=output))
-        return self.visible_cost(self.with_estimated_text(profile, _UNREPORTED_MARGIN), output) + excess
+        return self.visible_cost(profile, output) + excess
 
     def if_lost(self, profile: RequestProfile, estimate: int) -> int:
         """Return the part of a request's estimate to charge if a crash loses its response."""

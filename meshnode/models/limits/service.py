@@ -571,7 +571,7 @@ class LimitService:
         period, _, _ = self._budget(account, rules)
         lost = lost_leases(self._mesh, period)
         if lost is not None:
-            message += f"; {lost.describe()}"
+            message += f"; {lost.description}"
         if scope == "run":
             return BudgetUsedUp(message, run_id=name)
         advised_usd = advised_limit(rules.money, self.room(account, rules).left, reservation)

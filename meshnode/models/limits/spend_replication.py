@@ -222,6 +222,7 @@ class SpendReplication:
         if request.after_hour is None and (self._spending.totals or not self._database.is_empty):
             with suppress(sqlite3.Error, OSError, StorageError):  # the records then stay in the backlog
                 await self._copy_own_rows()
+        self._spending.write()  # so that only the records that it cannot write count, and not those of a moment ago
         unwritten = self._spending.unwritten_calls
         first_hour = self._database.changed_since
         if first_hour is None or self._database.is_empty:

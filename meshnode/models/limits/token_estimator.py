@@ -56,12 +56,8 @@ class TokenEstimator:
     def prompt(self, profile: RequestProfile) -> int:
         """Estimate the prompt tokens."""
         if not (profile.media_tokens or profile.previous_response):
-            return self.text(profile)
-        return self.text(profile) + self.media(profile) + (self.history(profile) or 0)
-
-    def text(self, profile: RequestProfile) -> int:
-        """Estimate the tokens of a prompt's text."""
-        return math.ceil(profile.text_bytes * self._tokens_per_byte[profile.text_bytes > _SHORT_BYTES])
+            return self._text(profile)
+        return self._text(profile) + self.media(profile) + (self.history(profile) or 0)
 
     def media(self, profile: RequestProfile) -> int:
         """Estimate the tokens of images, audio and files."""
@@ -75,21 +71,18 @@ class TokenEstimator:
         """
         most = profile.max_output
         if most is None:
-            most = self._assumed_output
+            most = min(self.max_output, max(DEFAULT_OUTPUT_TOKENS, self.generous_output or 0))
         return most * profile.choices
 
-    def unfinished_output(self, profile: RequestProfile, seen: int, duration_s: float) -> int:
+    def unfinished_output(self, profile: RequestProfile, seen: int, usual: int, duration_s: float) -> int:
         """Estimate generously the output tokens that a server bills for a stream without final usage.
 
         The text that was seen may be dense, the server may continue for a while, and only time shows hidden reasoning.
+        usual: its caller's longest recent output, per choice.
         """
-        unseen = max(seen, self._assumed_output * profile.choices)
+        unseen = max(seen, max(DEFAULT_OUTPUT_TOKENS, usual) * profile.choices)
         by_time = math.ceil(duration_s * _TOKENS_PER_S) * profile.choices
         return min(self.longest_output(profile), max(seen + unseen, by_time))
-
-    @property
-    def _assumed_output(self) -> int:
-        return min(self.max_output, max(DEFAULT_OUTPUT_TOKENS, self.generous_output or 0))
 
     def rate_tokens(self, now_s: float, profile: RequestProfile) -> tuple[int, int]:
         """Return the expected and the lowest plausible count against a token limit."""
@@ -120,7 +113,7 @@ class TokenEstimator:
         if profile.has_hidden_input or profile.previous_response:
             return
         if profile.media_tokens:
-            factor = (usage.prompt - self.text(profile)) / profile.media_tokens
+            factor = (usage.prompt - self._text(profile)) / profile.media_tokens
             self._media_factor = max(factor, (factor + self._media_factor) / 2, 0.05)
         else:
             size, ratio = profile.text_bytes > _SHORT_BYTES, usage.prompt / (profile.text_bytes or 1)
@@ -131,6 +124,9 @@ class TokenEstimator:
         """Store a response's context length for requests that continue it."""
         if usage.details is not None and usage.details.response_id:
             _remember(self._responses, usage.details.response_id, usage.prompt + usage.completion)
+
+    def _text(self, profile: RequestProfile) -> int:
+        return math.ceil(profile.text_bytes * self._tokens_per_byte[profile.text_bytes > _SHORT_BYTES])
 
 
 def _remember(recent: dict[K, V], key: K, value: V) -> None:

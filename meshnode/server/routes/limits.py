@@ -20,7 +20,9 @@ from starlette.routing import Route
 from consensus.machines.composite import Machine
 from consensus.machines.ledger import NANO, NONE, Account, Limit, Period, Rules
 from consensus.machines.runs import sweep_of
+from meshnode.core.budget_advice import budget_argument
 from meshnode.core.server_audit import audit_on_server
+from meshnode.core.text.money import dollars
 from meshnode.detached.follow_up import resume_covered_runs
 from meshnode.errors import InvalidInput
 from meshnode.gateway.http.request_body import parse_body
@@ -30,7 +32,6 @@ from meshnode.models.limits.budget_refusals import limit_command
 from meshnode.models.limits.lost_leases import lost_leases
 from meshnode.models.limits.quota_waiters import quota_waiters
 from meshnode.models.limits.remove_limit import end
-from meshnode.models.limits.run_budget import account_of_run
 from meshnode.models.limits.set_limit import commit_limit
 from meshnode.models.limits.spend_database import SCOPES
 from meshnode.models.limits.spend_records import By as SumsBy
@@ -172,11 +173,27 @@ def _lost_fields(mesh: Mesh, account: str, rules: Rules, period: Period) -> dict
     lost = lost_leases(mesh, period)
     if lost is None:
         return {}
-    advice = f"{lost.describe()}; to make up for it, raise the budget"
-    if not account.startswith(account_of_run("")):
-        budget_usd = math.ceil((rules.money + lost.money) / NANO * 100) / 100
-        advice += f": {limit_command(account, budget_usd, rules.per)}"
+    left = max(0, rules.money - period.spent() - lost.money)
+    advice = f"{lost.description}; {dollars(left / NANO)} is left without it"
+    if left < lost.money:  # so that the advice ends once it has been followed
+        advice += f"; to make up for it, raise the budget{_how_to_raise(mesh, account, rules, lost.money)}"
     return {"lost_usd": lost.money / NANO, "lost_advice": advice}
+
+
+def _how_to_raise(mesh: Mesh, account: str, rules: Rules, money: int) -> str:
+    """Return the end of a sentence, with the command that adds an amount to a budget if there is one."""
+
+    def raised(budget: float) -> float:
+        return math.ceil((budget + money) / NANO * 100) / 100
+
+    scope, _, name = account.partition(" ")
+    if scope != "run":
+        later = "" if rules.per == "ever" else f", and lower it again the next {rules.per}"
+        return f"{later}: {limit_command(account, raised(rules.money), rules.per)}"
+    record = mesh.state.machine.runs.get(name)
+    if record is None or record.budget is None:
+        return " when you resume that run"
+    return f": `meshnode runs resume {name} --budget-usd {budget_argument(raised(record.budget * NANO))}`"
 
 
 ROUTES = [

@@ -106,5 +106,8 @@ async def test_a_dense_prompt_does_not_raise_the_reservations_of_others(vendor):
     async with mesh(vendor.models) as nodes:
         await set_budget(nodes, 0.5, "run dense")
         await set_budget(nodes, 0.05, "run small")
+        await set_budget(nodes, 0.2, "run english")
         assert await status_of(nodes[0], run="dense") == 200
+        vendor.tokens_per_byte = 0.25
+        assert await status_of(nodes[0], run="english") == 200
         assert await status_of(nodes[0], run="small", size=100) == 200

@@ -3,6 +3,7 @@
 import json
 
 import pytest
+from msgspec.structs import replace
 
 from consensus.machines.ledger import NANO
 from meshnode.errors import MeshError
@@ -10,8 +11,8 @@ from meshnode.models.limits import abandoned_requests
 from meshnode.models.limits.request_profile import RequestProfile
 from meshnode.models.limits.token_estimator import TokenEstimator
 from meshnode.models.node_services import DirectRequest, Settlement
-from meshnode.models.request_types import Call, Usage
-from tests.meshnode.models.stub import Stub, chunk, events, silence
+from meshnode.models.request_types import Call, Origin, Usage
+from tests.meshnode.models.stub import Stub, chunk, completion, events, silence
 from tests.meshnode.models.test_mesh import mesh
 from tests.support.waiting import until
 
@@ -105,10 +106,10 @@ async def test_the_estimate_follows_the_stream(begun, fields, tokens):
         assert await unconfirmed_usd(node) == pytest.approx(tokens * TOKEN_USD, rel=0.01)
 
 
-async def test_a_long_prompt_that_is_never_reported_counts_twice_its_estimate():
+async def test_a_long_prompt_that_is_never_reported_is_estimated_generously():
     async with Stub(events(chunk("a"), OVERLOADED)) as stub, mesh(priced(stub, price_input=1)) as (node,):
         await read_until_failure(node, stream_call(prompt="word" * 250_000, max_tokens=1))
-        assert await unconfirmed_usd(node) == pytest.approx(0.6, rel=0.01)
+        assert await unconfirmed_usd(node) == pytest.approx(0.625, rel=0.01)
 
 
 async def test_the_stream_of_an_ordinary_lm_is_estimated_too():
@@ -119,10 +120,17 @@ async def test_the_stream_of_an_ordinary_lm_is_estimated_too():
         assert await unconfirmed_usd(node) == pytest.approx((500 + ASSUMED) * TOKEN_USD, rel=0.01)
 
 
-def test_recent_outputs_and_the_duration_stand_for_hidden_reasoning():
-    estimator = TokenEstimator("openai")
+async def test_only_the_callers_own_long_responses_raise_the_estimate():
+    long = completion("a", usage={"prompt_tokens": 10, "completion_tokens": 8000})
+    async with Stub(long, events(chunk(TEXT), OVERLOADED)) as stub, mesh(priced(stub)) as (node,):
+        await node.models.ask(replace(stream_call(stream=False), stream=False, origin=Origin(user="alice")))
+        for user in ("alice", "bob"):
+            await read_until_failure(node, replace(stream_call(), origin=Origin(user=user)))
+        charged = {one.name: round(one.cut_off / NANO / TOKEN_USD) for one in node.models.spending.sums("user", 0)}
+        assert charged == {"alice": 500 + 8000, "bob": 500 + ASSUMED}
+
+
+@pytest.mark.parametrize(("duration_s", "tokens"), [(300, 60_000), (3000, LIMIT)])
+def test_the_duration_stands_for_hidden_reasoning(duration_s, tokens):
     profile = RequestProfile(100, max_output=LIMIT)
-    assert estimator.unfinished_output(profile, 10, duration_s=300) == 60_000
-    assert estimator.unfinished_output(profile, 10, duration_s=3000) == LIMIT
-    estimator.learn(0.0, profile, Usage(30, 2000))
-    assert estimator.unfinished_output(profile, 10, duration_s=1) == 16_010
+    assert TokenEstimator("openai").unfinished_output(profile, 10, 0, duration_s) == tokens
