@@ -192,7 +192,10 @@ class Optimizer:
                             break
                 if budget_usd is not None and self._budget_error is not None:
                     await add_advice(self._mesh, self._run_id, budget_usd, self._budget_error)
-            state = "done" if self._budget_error is None else "stopped"
+            if self._budget_error is not None:
+                state = "stopped"
+            elif not all(trial.has_failed for trial in self.done.values()):
+                state = "done"
         except asyncio.CancelledError:
             state = "stopped"
             raise

@@ -169,3 +169,4 @@ async def test_a_search_without_a_success_keeps_the_former_file(meshnode: Comman
     assert (outcome.code, out.read_text()) == (1, "{}")
     assert "no example succeeded" in outcome.err
     assert "best.json" not in outcome.out + outcome.err
+    assert [one["state"] for one in json.loads((await meshnode.run("runs", "list", "--json")).out)] == ["failed"]
