@@ -36,11 +36,10 @@ _OPTION = re.compile(r"--?[A-Za-z][\w.-]*")
 _NAMED_VALUE = re.compile(
     r"""(?<![\w.-])(--?[A-Za-z][\w.-]{0,63}[ =]|[A-Za-z_][\w.-]{0,63}=)(?=(?:'([^']+)|"([^"]+)|([^\s'"]+)))"""
 )
-_NOT_A_SECRET = re.compile(
-    r"""(?x) -[-a-z].* | \$[({]?[A-Z_a-z].* | [<\[{].*[>\]}]  # the next option, a shell variable, or a placeholder
-    | [A-Z][A-Z\d]*(_[A-Z\d]+)+                             # the name of a variable
-    | [.~]*/[\w./-]* | [\w./-]+\.(jsonl?|csv|txt|pem|key|env|toml|ya?ml|py)"""
-)
+# The next option, a shell variable, a placeholder, or the name of a variable.
+_NOT_A_VALUE = re.compile(r"-[-a-z].*|\$[({].*|\$[A-Z_][A-Z\d_]*|[<\[{].*[>\]}]|[A-Z][A-Z\d]*(_[A-Z\d]+)+")
+# Any other shell variable, or a path. A password may look like these.
+_NOT_A_SECRET = re.compile(r"\$\w.*|[.~]*/[\w./-]*|[\w./-]+\.(jsonl?|csv|txt|pem|key|env|toml|ya?ml|py)")
 
 # In each pattern the last group that matched is the secret.
 _URL_CREDENTIALS = re.compile(
@@ -265,10 +264,12 @@ def _option_secrets(words: Sequence[str]) -> list[tuple[int, int, int]]:
 
 def _is_secret_option(name: str, value: str) -> bool:
     name = re.sub(r"[.-]", "_", name).lower()
-    if not value or not _is_secret_variable(name) or _NOT_A_SECRET.fullmatch(value):
+    if not value or not _is_secret_variable(name) or _NOT_A_VALUE.fullmatch(value):
         return False
     if name.endswith(("password", "passwd", "passphrase")):
         return True
+    if _NOT_A_SECRET.fullmatch(value):
+        return False
     if _PASSWORD_VARIABLE.search(name):
         return _is_long_enough(value)
     if name.endswith("token") and not (value.isdigit() or _IDENTIFIER.fullmatch(value)):

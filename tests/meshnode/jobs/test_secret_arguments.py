@@ -26,6 +26,7 @@ ECHO = "import sys; print(*sys.argv[1:]); open('seen.txt', 'w').write(' '.join(s
         f"x.py --hf_token={PLAIN}",
         f"x.py --key {PLAIN} --n 3",
         "x.py --password MadeUp",
+        "x.py --password '$MadeUp22' --db-password /MadeUp22",
         "x.py --password 'a MadeUp b'",
         f"x.py model.api_key={PLAIN}",
         f"x.py --model-args model=small,api_key={PLAIN}",
