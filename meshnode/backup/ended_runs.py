@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from consensus.machines.runs import ACTIVE, UNFINISHED, Copy, RunRecord, RunRecords
 from meshnode.detached.inputs import RESULT
 from meshnode.detached.messages import LiveProgress
+from meshnode.detached.restored_runs import FAILED_LATER
 from meshnode.detached.stored_status import STATUS_PART, part_in, status_in
 from meshnode.errors import InvalidInput, MeshError, StorageError
 from meshnode.recovery import Reason
@@ -23,8 +24,6 @@ from meshnode.state.wal.epochs import RAFT
 from meshnode.storage.copies import Section
 from meshnode.storage.runs import Run
 from meshnode.storage.sql_copies import SqlCopies
-
-_FAILED = "it failed after the backup from which the mesh was restored"
 
 
 @dataclass
@@ -121,7 +120,7 @@ def _stored_outcome(
     if run.state == "done":
         return replace(record, status="done", reason="", done=progress.done, score=progress.score)
     if run.state == "failed" and (later is None or later.status == "running"):  # as on a host that shares the store
-        return replace(record, status="failed", reason=_FAILED, done=progress.done, score=progress.score)
+        return replace(record, status="failed", reason=FAILED_LATER, done=progress.done, score=progress.score)
     return None
 
 

@@ -102,8 +102,9 @@ class RecordEncoder:
 def read_records(read: Callable[[int], bytes]) -> Iterator[Record]:
     """Yield the verified records of a file. read(n): its next n bytes, or fewer at its end. Raises DamagedBackup."""
     if (signature := read(len(SIGNATURE))) != SIGNATURE:
-        is_newer = signature.startswith(SIGNATURE[:-2])
-        raise DamagedBackup("it needs a later release" if is_newer else "it was not written by `meshnode backup`")
+        if signature.startswith(SIGNATURE[:-2]):
+            raise DamagedBackup("it needs a later release")
+        raise DamagedBackup("it was not written by `meshnode backup`, or is still compressed or encrypted")
     offset, checksum = len(SIGNATURE), 0
 
     def exactly(count: int) -> bytes:

@@ -35,7 +35,7 @@ from meshnode.detached.messages import (
 )
 from meshnode.detached.pauses import Pause, PauseCause, budget_pause, budget_reason, plain_pause
 from meshnode.detached.placement import Placement
-from meshnode.detached.restored_runs import adopt_later_result, collect_later_responses
+from meshnode.detached.restored_runs import adopt_later_outcome, collect_later_responses
 from meshnode.detached.run_traits import RunTraits
 from meshnode.detached.status import POLL_S
 from meshnode.detached.stored_status import STATUS_PART, StatusWriter
@@ -322,7 +322,9 @@ class RunOwnership:
         stored = StatusWriter(record, writer, progress, lambda: self.notified.get(record.run_id))
         must_back_off = False
         try:
-            if is_running:
+            if await adopt_later_outcome(self._mesh, record, writer):
+                log.info("a restored run has ended since the backup", run=record.run_id)
+            elif is_running:
                 log.info("coordinating a run", run=record.run_id, epoch=record.epoch)
                 status, reason = await self._coordinate(record, writer, owned, stored)
                 await stored.end(
@@ -336,7 +338,7 @@ class RunOwnership:
                 else:
                     await writer.propose(lambda: ReportRun(record.run_id, record.epoch, status, reason, done, score))
                 must_back_off = status == "queued" and bool(reason)
-            elif await adopt_later_result(self._mesh, record, writer) is None:
+            else:
                 await writer.drop_absent_mirror()
                 await writer.fence()
                 await collect_later_responses(self._mesh, record, writer)
@@ -357,11 +359,6 @@ class RunOwnership:
     ) -> tuple[Outcome, str]:
         tasks: list[asyncio.Task[None]] = []
         try:
-            final = await adopt_later_result(self._mesh, record, writer)
-            if final is not None:
-                owned.progress.done = final.done
-                owned.progress.score = final.score
-                return "done", ""
             await writer.fence()
             await collect_later_responses(self._mesh, record, writer)
             await stored.begin()

@@ -1,15 +1,18 @@
-"""Gives a restored run the result or the responses that it got after the backup, so that its work is not repeated.
+"""Gives a restored run the outcome or the responses that it got after the backup, so that its work is not repeated.
 
 A restore lists only the backup's copy of each run. Other nodes keep their later copies until the run has two again.
 """
 
 from __future__ import annotations
 
-from consensus.machines.runs import Copy, RunRecord
+from typing import Literal, NamedTuple
+
+from consensus.machines.runs import ControlRun, Copy, ReportRun, RunRecord
 from meshnode.core.fan_out import alive_peers, request_all
 from meshnode.core.logs import get_logger
 from meshnode.detached.copy_writer import CopyWriter
 from meshnode.detached.inputs import RESULT
+from meshnode.detached.local_store import LocalStore
 from meshnode.detached.messages import IdentifyStore, LiveProgress, ReadCopy
 from meshnode.detached.stored_status import STATUS_PART, load_status, part_in, status_in
 from meshnode.errors import MeshError, MeshTimeout, Unreachable
@@ -19,36 +22,66 @@ from meshnode.storage.copies import RUN_EPOCH_GAP, Delta
 log = get_logger("meshnode.detached")
 
 READ_S = 10.0
+FAILED_LATER = "it failed after the backup from which the mesh was restored"
 
 
-async def adopt_later_result(mesh: Mesh, record: RunRecord, writer: CopyWriter) -> LiveProgress | None:
-    """List another node's copy in place of this one, if it has finished since the backup. Return its final progress."""
-    if not _may_be_behind(record):
-        return None
-    histories = await request_all(mesh, _peers(mesh), ReadCopy(record.run_id, "history"), timeout_s=READ_S)
-    finished = [peer for peer, page in histories.replies.items() if page.run is not None and page.run.state == "done"]
-    if not finished:
-        return None
-    least_epoch = (await load_status(writer.store, record.run_id)).epoch
-    if (await writer.store.call(lambda store: store.load_run(record.run_id))).state == "done":
-        least_epoch += 1  # only a retry supersedes a result
+class _LaterCopy(NamedTuple):
+    """A peer's copy of a run that has ended since the backup."""
+
+    copy: Copy
+    state: Literal["done", "failed"]
+    progress: LiveProgress
+
+
+async def adopt_later_outcome(mesh: Mesh, record: RunRecord, writer: CopyWriter) -> bool:
+    """Replace a claimed run's copy with one that has ended since the backup, and return whether there is one."""
+    if record.status == "cancelled" or not _may_be_behind(record):
+        return False
+    later = await _find_later_copy(mesh, record.run_id, writer.store)
+    if later is None:
+        return False
+    if later.state == "done" and record.status in ("paused", "failed"):
+        await mesh.state.propose(ControlRun(record.run_id, "resume"))  # only a running run can be reported as done
+        return True
+    await writer.defer_to(later.copy)
+    reason = FAILED_LATER if later.state == "failed" else ""
+    progress = later.progress
+    await mesh.state.propose(ReportRun(record.run_id, record.epoch, later.state, reason, progress.done, progress.score))
+    return True
+
+
+async def _find_later_copy(mesh: Mesh, run_id: str, store: LocalStore) -> _LaterCopy | None:
+    """Return the latest copy on a peer that is done or has failed, if it supersedes the one in this store."""
 
     async def read_part(peer: str, number: int) -> Delta:
-        return await mesh.request(peer, ReadCopy(record.run_id, "parts", number - 1), timeout_s=READ_S)
+        return await mesh.request(peer, ReadCopy(run_id, "parts", number - 1), timeout_s=READ_S)
 
-    for peer in finished:
+    own_state = (await store.call(lambda copies: copies.load_run(run_id))).state
+    least_epoch = (await load_status(store, run_id)).epoch
+    if own_state in ("done", "failed"):
+        least_epoch += 1
+    found = None
+    histories = await request_all(mesh, _peers(mesh), ReadCopy(run_id, "history"), timeout_s=READ_S)
+    for peer, history in histories.replies.items():
+        state = None if history.run is None else history.run.state
+        if state == "done":
+            has_ended = part_in(await read_part(peer, RESULT), RESULT) is not None
+        else:
+            has_ended = state == "failed" and own_state != "done"  # nothing but a result supersedes a result
+        if not has_ended:
+            continue
         status = status_in(await read_part(peer, STATUS_PART))
-        if status.epoch >= least_epoch and part_in(await read_part(peer, RESULT), RESULT) is not None:
-            store = await mesh.request(peer, IdentifyStore(), timeout_s=READ_S)
-            await writer.defer_to(Copy(store.id, peer))
-            log.info("a restored run has finished since the backup", run=record.run_id)
-            return status.progress or LiveProgress()
-    return None
+        if status.epoch >= least_epoch:
+            least_epoch = status.epoch + 1
+            copy = Copy((await mesh.request(peer, IdentifyStore(), timeout_s=READ_S)).id, peer)
+            found = _LaterCopy(copy, "done" if state == "done" else "failed", status.progress or LiveProgress())
+    return found
 
 
 async def collect_later_responses(mesh: Mesh, record: RunRecord, writer: CopyWriter) -> None:
     """Add the rows that other nodes have of a claimed job, if a restore may have left it behind them."""
-    if not (writer.kind.rows_outlive_epochs and _may_be_behind(record)):
+    can_continue = writer.kind.rows_outlive_epochs and record.status not in ("done", "cancelled")
+    if not (can_continue and _may_be_behind(record)):
         return
     first_pages = await request_all(mesh, _peers(mesh), ReadCopy(record.run_id, "rows"), timeout_s=READ_S)
     for error in first_pages.errors.values():
@@ -71,7 +104,7 @@ async def collect_later_responses(mesh: Mesh, record: RunRecord, writer: CopyWri
 
 
 def _may_be_behind(record: RunRecord) -> bool:
-    return record.status not in ("done", "cancelled") and record.epoch >= RUN_EPOCH_GAP and len(record.copies) == 1
+    return record.epoch >= RUN_EPOCH_GAP and len(record.copies) == 1
 
 
 def _peers(mesh: Mesh) -> list[str]:

@@ -32,6 +32,7 @@ if TYPE_CHECKING:
     from meshnode.backup.restore import Contents, Restored
 
 PATH = click.Path(path_type=Path, dir_okay=False)
+MAX_NAMED_RUNS = 5
 FILE_OR_DASH = click.Path(dir_okay=False, allow_dash=True)  # a string, because a Path would turn ./- into -
 
 
@@ -235,11 +236,13 @@ def _run_warnings(contents: Contents, done: Restored | None) -> list[str]:
     from consensus.machines.runs import ACTIVE
 
     warnings = []
-    active = sum(record.status in ACTIVE for record in contents.machine.runs)
+    active = [record.run_id for record in contents.machine.runs if record.status in ACTIVE]
     if active:
-        unless = ", unless they have ended since" if done is None else ""
-        warnings.append(f"runs and jobs that were in progress will continue from the backup{unless}: {active}")
-        warnings.append("start the other hosts before this one, so that jobs can replay the responses recorded since")
+        warnings.append(
+            "runs and jobs that were in progress will continue from the backup, unless they are known to have ended "
+            f"since: {len(active)}, such as {', '.join(active[:MAX_NAMED_RUNS])}"
+        )
+        warnings.append("start the other hosts before this one, so that it finds their later results and responses")
     repeated = [] if done is None else done.ended.repeated
     if repeated:
         warnings.append(

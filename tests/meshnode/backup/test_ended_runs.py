@@ -24,10 +24,13 @@ async def submit(node):
     return await node.detached.evaluate("echo", EXAMPLES)
 
 
-async def restore(lab, backup, name="a", *, loses_state=False):
+async def restore(lab, backup, name="a", *, loses_state=False, loses_store=False):
     await lab.nodes.running.pop(name).stop()
     if loses_state:
         shutil.rmtree(lab.folder / name)
+    if loses_store:
+        for file in lab.folder.glob(f"{name}.db*"):
+            file.unlink()
     file = io.BytesIO(file_of(*backup))
     url = f"sqlite:///{lab.folder}/{name}.db"
     restored = await asyncio.to_thread(restore_backup, file, verify_backup(file), lab.folder / name, url)
@@ -38,6 +41,10 @@ async def restore(lab, backup, name="a", *, loses_state=False):
 
 def record_of(node, run):
     return node.mesh.state.machine.runs.get(run.id)
+
+
+def holders_of(node, run):
+    return [copy.node for copy in record_of(node, run).copies]
 
 
 @pytest.mark.parametrize("loses_state", [False, True])
@@ -114,34 +121,42 @@ async def test_a_result_on_other_hosts_stays_there(lab, server):
     assert set(lab.calls.values()) == {1}
 
 
-@pytest.mark.parametrize("is_paused", [False, True])
-async def test_a_survivor_supplies_the_result_after_the_loss_of_a_disk(lab, server, monkeypatch, is_paused):
+@pytest.mark.parametrize("before", ["running", "paused", "done"])
+async def test_a_survivor_supplies_the_result_after_the_loss_of_a_disk(lab, server, monkeypatch, before):
     monkeypatch.setattr("meshnode.detached.ownership.PAUSE_GRACE_S", 0.0)
     survivor = await lab.start("b", data_dir=lab.folder / "b")
+    if before == "done":
+        lab.errors[1] = ValueError("once")
+        lab.gate.set()
     run = await submit(server)
     await until(lambda: len(record_of(server, run).copies) == 2, "both copies")
-    if is_paused:
+    if before == "paused":
         await run.pause()
+    if before == "done":
+        await run.wait()
     backup = await take(server)
-    await run.resume()
+    lab.errors.clear()
+    await run.resume(retry_failed=before == "done")
     lab.gate.set()
     result = await run.wait()
     calls = lab.calls.copy()
-    await lab.nodes.running.pop("a").stop()
-    for file in lab.folder.glob("a.db*"):
-        file.unlink()
-    shutil.rmtree(lab.folder / "a")
-    file = io.BytesIO(file_of(*backup))
-    await asyncio.to_thread(restore_backup, file, verify_backup(file), lab.folder / "a", f"sqlite:///{lab.folder}/a.db")
-    node = await lab.start("a", data_dir=lab.folder / "a")
 
-    def holders():
-        record = record_of(node, run)
-        return record and [copy.node for copy in record.copies]
+    node, _ = await restore(lab, backup, loses_state=True, loses_store=True)
+    await until(lambda: holders_of(node, run) == [survivor.node_id, node.node_id], "two copies of the result")
+    record = record_of(node, run)
+    assert (record.status, record.done, record.score) == ("done", len(EXAMPLES), result.score)
+    assert (await (await node.detached.get(run.id)).wait(), lab.calls) == (result, calls)
 
-    await until(lambda: holders() == [survivor.node_id, node.node_id], "two copies of the result")
-    restored = await node.detached.get(run.id)
-    if is_paused:
-        await restored.resume()
-    assert ((await restored.wait()).score, lab.calls) == (result.score, calls)
-    assert record_of(node, run).done == len(EXAMPLES)
+
+async def test_a_survivor_supplies_a_failure_after_the_loss_of_a_disk(lab, server):
+    survivor = await lab.start("b", data_dir=lab.folder / "b")
+    run = await submit(server)
+    await until(lambda: len(record_of(server, run).copies) == 2, "both copies")
+    backup = await take(server)
+    lab.gate.set()
+    await run.wait()
+    await survivor.detached.store.call(lambda store: store.end_run(run.id, "failed"))
+
+    node, _ = await restore(lab, backup, loses_state=True, loses_store=True)
+    await until(lambda: holders_of(node, run) == [survivor.node_id, node.node_id], "two copies of the outcome")
+    assert (record_of(node, run).status, set(lab.calls.values())) == ("failed", {1})

@@ -33,6 +33,7 @@ from consensus.machines.runs import (
     member_id,
 )
 from consensus.raft import client_sessions as clients
+from meshnode.backup.ended_runs import EndedRuns
 from meshnode.backup.restore import _take_over_runs
 from meshnode.detached import budget, earlier_formats
 from meshnode.models.limits.leases import Charge
@@ -218,7 +219,7 @@ class World:
         if not self.is_upgraded:  # format 6 has no account for a run that has not started
             history = deepcopy(history)
             history.late.update(one.run_id for one in self.machine.runs if not one.epoch)
-        _take_over_runs(SimpleNamespace(machine=self.machine, runs=set(epochs)), COPY, epochs)
+        _take_over_runs(self.machine, set(epochs), COPY, epochs, EndedRuns())
         self.replica.restore(self.machine.snapshot())
         self.history = deepcopy(history)
         self.start_nodes()
