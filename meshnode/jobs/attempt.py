@@ -47,6 +47,7 @@ class Attempt:
     secrets: Mapping[str, str] = field(repr=False)
     store: LocalStore
     writer: CopyWriter
+    argument_secrets: Sequence[str] = field(default=(), repr=False)
     env: Mapping[str, str] = field(default_factory=dict)
     direct: Sequence[str] = ()
     checkpoint_at: float = 0.0  # the Unix time of the newest kept file from which it resumes; 0 without any

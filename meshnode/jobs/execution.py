@@ -254,6 +254,7 @@ class Execution:
             number=self._state.attempts,
             seed=spec.seed,
             secrets=secrets,
+            argument_secrets=spec.argument_secrets,
             env=spec.env,
             direct=spec.direct,
             checkpoint_at=self._checkpoint_at,

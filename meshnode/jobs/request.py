@@ -54,6 +54,10 @@ EXPOSED_ARGUMENT = (
     "an argument seems to hold a key or password; it is hidden where the job is shown, but stays unencrypted in run "
     "stores and backups until the job is deleted; let the job read it from a variable, and pass that with --secret NAME"
 )
+EXPOSED_VARIABLE = (
+    "--env {name} seems to hold a key or password, which is stored unencrypted and can appear in the job's log; "
+    "export it, and pass it with --secret {name} instead"
+)
 #: A JSON list for `JobRequest.submitters_secrets`. Nodes of earlier releases would reject that field in the body.
 HIDDEN_HEADER = "Meshnode-Hidden"
 MAX_NAMED = 8  # variables or files in a warning
@@ -318,7 +322,14 @@ def package(
     packed = _with_submitters_secrets(packed, jobs, known)
     if packed.request.submitters_secrets or any(one.has_secret_argument for one in jobs):
         warnings.append(EXPOSED_ARGUMENT)
-    return replace(packed, warnings=[*warnings, *_left_behind(packed)])
+    return replace(packed, warnings=[*warnings, *_exposed_variables(jobs), *_left_behind(packed)])
+
+
+def _exposed_variables(jobs: Sequence[JobRequest]) -> list[str]:
+    """Return a warning for each variable of these jobs that seems to hold a secret."""
+    variables = {pair for one in jobs for pair in one.env.items()}
+    names = {name for name, value in variables if grid.hide_in_values({name: value})[name] != value}
+    return [EXPOSED_VARIABLE.format(name=name) for name in sorted(names)]
 
 
 def _with_submitters_secrets(packed: Package, jobs: Sequence[JobRequest], known: ConfiguredSecrets) -> Package:

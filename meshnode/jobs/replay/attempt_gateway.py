@@ -87,6 +87,9 @@ class AttemptGateway:
         for name, value in attempt.shell.variables.items() if attempt.shell else ():
             for secret in secrets_of({name: value}):
                 self._codec.add_secret(name, secret)
+        for number, secret in enumerate(sorted(attempt.argument_secrets, key=len, reverse=True), 1):
+            if self._codec.hide(secret) == secret:
+                self._codec.add_secret(f"ARGUMENT_{number}", secret)
         self._origin = Origin(run=attempt.run_id)
         self._terms = attempt.terms
         self._flights: dict[Flight, asyncio.Task[None]] = {}

@@ -10,9 +10,11 @@ import pytest
 from meshnode.cli.jobs.commands import _upload
 from meshnode.core.host.node_registry import LocalNode
 from meshnode.core.text.redaction import hide_in_arguments
-from meshnode.jobs.request import EXPOSED_ARGUMENT, JobRequest, package
+from meshnode.jobs.request import EXPOSED_ARGUMENT, EXPOSED_VARIABLE, JobRequest, package
 from meshnode.runs.titles import job_title, shown_program
 from tests.meshnode.jobs.test_jobs import lab, log_of  # noqa: F401 - lab is a fixture
+from tests.meshnode.jobs.test_replay_of_scripts import ASK
+from tests.meshnode.models.stub import Stub, completion
 
 KEY, PLAIN = "sk-proj-MadeUp0123456789abcdefghijklmn", "MadeUp42plainValue"
 ECHO = "import sys; print(*sys.argv[1:]); open('seen.txt', 'w').write(' '.join(sys.argv[1:]))"
@@ -58,9 +60,17 @@ def test_ordinary_arguments_stay(line):
     assert shown_program("job", line) == line
 
 
+def test_a_secret_in_a_variable_gets_a_warning(tmp_path):
+    (tmp_path / "job.py").write_text(ECHO)
+    env = {"DB_PASSWORD": "MadeUp", "FIRST": KEY, "SWEPT": "{v}", "API_KEY": "EMPTY", "MAX_TOKENS": "10000000"}
+    packed = package(["job.py"], tmp_path, {"env": env, "each": {"v": [KEY, "small"]}})
+    expected = [EXPOSED_VARIABLE.format(name=name) for name in ("DB_PASSWORD", "FIRST", "SWEPT")]
+    assert [one for one in packed.warnings if one.startswith("--env")] == expected
+
+
 async def responses(node, run):
     paths = ["/data/runs?whole", "/detached-runs", f"/jobs/{run}", f"/jobs/{run}/log"]
-    paths += [f"/data/runs/{run}", f"/data/runs/{run}/records"]
+    paths += [f"/data/runs/{run}", f"/data/runs/{run}/records", f"/data/runs/{run}/rows?at=0&whole"]
     async with httpx.AsyncClient(base_url=f"http://{node.ready['http']}") as client:
         return "".join([(await client.get(path)).raise_for_status().text for path in paths])
 
@@ -78,6 +88,17 @@ async def test_the_job_gets_its_secrets_and_readers_do_not(lab, monkeypatch, is_
     assert "MadeUp" not in await responses(node, job.id)
     assert "MadeUp" not in (await node.jobs.check_reuse(job.id, "", {})).command
     assert (b"MadeUp" in node.mesh.state.machine.runs.dump()) == is_earlier_release
+
+
+async def test_a_prompt_that_quotes_an_argument_is_stored_without_its_secret(lab, monkeypatch):  # noqa: F811
+    async with Stub(completion(PLAIN)) as server:
+        node = await lab.start("a", http=True, models={"small": {"base": server.base}})
+        monkeypatch.setenv("MESHNODE_RUNS", node.detached.store.url)
+        job = await lab.submit(node, f"{ASK}\nimport sys; assert ask(sys.argv[2]) == sys.argv[2]", "--token", PLAIN)
+        await job.wait()
+    shown = await responses(node, job.id)
+    assert "<secret ARGUMENT_1>" in shown
+    assert "MadeUp" not in shown
 
 
 async def test_a_sweep_hides_values_that_only_the_submitter_knows_as_secrets(lab, monkeypatch):  # noqa: F811

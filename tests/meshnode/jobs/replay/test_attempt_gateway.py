@@ -306,6 +306,19 @@ async def test_secrets_stay_out_of_rows_and_come_back_in_replay(job: Job) -> Non
     assert "hunter" not in repr(row)
 
 
+async def test_secrets_in_arguments_stay_out_of_rows_and_come_back_in_replay(job: Job) -> None:
+    job.options["argument_secrets"] = ["hunter22", "hunter22-and-more", "another22"]
+    text = " ".join(job.options["argument_secrets"])
+    job.server.answer_by(completion(text))
+    for _ in range(2):
+        async with job.attempt(PASSWORD="another22") as gateway:
+            response = await chat(gateway, f"repeat {text}")
+        assert response.json()["choices"][0]["message"]["content"] == text
+    (row,) = await job.rows()
+    assert "<secret ARGUMENT_3> <secret ARGUMENT_1> <secret PASSWORD>" in repr(row)
+    assert "hunter" not in repr(row)
+
+
 async def test_a_jobs_provider_key_serves_that_job_alone_under_its_budget(job: Job) -> None:
     key = "made-up-key-of-one-job"
     await commit_limit(job.node.mesh.state, budget_limit(RUN, 1))
