@@ -102,6 +102,8 @@ class RecordEncoder:
 def read_records(read: Callable[[int], bytes]) -> Iterator[Record]:
     """Yield the verified records of a file. read(n): its next n bytes, or fewer at its end. Raises DamagedBackup."""
     if (signature := read(len(SIGNATURE))) != SIGNATURE:
+        if not signature:
+            raise DamagedBackup("it is empty; check the command that wrote it")
         if signature.startswith(SIGNATURE[:-2]):
             raise DamagedBackup("it needs a later release")
         raise DamagedBackup("it was not written by `meshnode backup`, or is still compressed or encrypted")

@@ -17,4 +17,6 @@ async def unreached_nodes(mesh: Mesh, revoked_node: str = "") -> list[str]:
     asked = [one.node_id for one in nodes if one.state in ("alive", "suspect")]
     errors = (await request_all(mesh, asked, GetTime(), timeout_s=TIMEOUT_S)).errors
     reached = {node for node in asked if node not in errors or isinstance(errors[node], UnknownMethod)}
-    return sorted({one.name for one in nodes if one.node_id not in reached})
+    missed = {one.name for one in nodes if one.node_id not in reached}
+    live = {mesh.me.name, *(one.name for one in nodes if one.node_id in reached)}
+    return sorted(f"the former {name}" if name in live else name for name in missed)

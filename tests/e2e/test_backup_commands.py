@@ -63,6 +63,7 @@ def test_a_backup_goes_through_pipes(machines):
     server("vars set x 8")
     server("down")
     assert b"nothing was changed" in restore_from_pipe(server, data[:-1]).stderr
+    assert b"it is empty" in restore_from_pipe(server, b"").stderr
     assert restore_from_pipe(server, data).returncode == 0
     server("up")
     assert server("vars get x").split()[0] == "7"

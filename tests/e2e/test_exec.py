@@ -352,7 +352,7 @@ def test_unconfirmed_spend_is_explained_when_it_stops_a_run(user, command):
     user.script("[ask(f'no usage {number}') for number in range(9)]")
     done = user.run(f"meshnode {command} script.py")
     assert done.returncode == 1
-    assert "is unconfirmed: it was reserved for calls whose usage never arrived" in done.stderr
+    assert "is unconfirmed: it is an estimate for calls whose usage never arrived" in done.stderr
     assert "besides the reported cost, " in done.stderr
 
 

@@ -22,7 +22,7 @@ from meshnode.cli.connection.http_client import get, get_stream
 from meshnode.cli.connection.mesh_connection import MeshConnection
 from meshnode.core.host.atomic_files import AtomicFile, descriptor_of
 from meshnode.core.host.join_settings import resolve_node_path
-from meshnode.core.host.saved_mesh import load_saved_mesh
+from meshnode.core.host.saved_mesh import load_saved_mesh, mesh_directory
 from meshnode.core.text.counts import counted
 from meshnode.errors import ConfigError, InvalidInput, MeshError, StorageError
 from meshnode.recovery import Reason
@@ -132,7 +132,10 @@ def restore(
     saved_dir = None if saved is None else saved.data_dir
     own_dir = None if dry_run or data_dir else load(config_file).data_dir
     if not dry_run and not (data_dir or own_dir or saved_dir):
-        raise ConfigError("a restore needs a data directory; name the node's, or a new one, with --data-dir")
+        raise ConfigError(
+            "a restore needs a data directory; name the node's, or a new one, with --data-dir "
+            f"(`meshnode up` uses {shlex.quote(str(mesh_directory() / 'data'))})"
+        )
     name = "standard input" if file == "-" else file
     try:
         with _open_seekable(file, name) as opened:

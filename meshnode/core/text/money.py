@@ -48,6 +48,6 @@ def plus_unconfirmed(usd: float | None) -> str:
 def explain_unconfirmed(usd: float) -> str:
     """Say what an amount of unconfirmed spend is."""
     return (
-        f"besides the reported cost, {dollars(usd)} is unconfirmed: it was reserved for calls whose usage never "
-        "arrived, or by a node that was then killed, and counts against budgets"
+        f"besides the reported cost, {dollars(usd)} is unconfirmed: it is an estimate for calls whose usage never "
+        "arrived, or was reserved by a node that was then killed, and counts against budgets"
     )

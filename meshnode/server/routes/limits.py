@@ -175,8 +175,9 @@ def _lost_fields(mesh: Mesh, account: str, rules: Rules, period: Period) -> dict
         return {}
     left = max(0, rules.money - period.spent() - lost.money)
     advice = f"{lost.description}; {dollars(left / NANO)} is left without it"
-    if left < lost.money:  # so that the advice ends once it has been followed
-        advice += f"; to make up for it, raise the budget{_how_to_raise(mesh, account, rules, lost.money)}"
+    if left < lost.money:  # the ledger does not know why a budget was raised
+        remedy = _how_to_raise(mesh, account, rules, lost.money)
+        advice += f"; unless you have already made up for it, raise the budget{remedy}"
     return {"lost_usd": lost.money / NANO, "lost_advice": advice}
 
 

@@ -265,3 +265,8 @@ async def test_a_revocation_names_the_nodes_that_it_could_not_reach(team: Users)
     await team.crash("c")
     await team.elected()
     assert (await team.send(node, "/models/keys/revoke", {"name": "bob"})).json()["unreached"] == ["c"]
+
+    await team.add(node, "carol")
+    successor = await team.node("c", gossip_profile="lan")
+    await until(lambda: successor.node_id in [one.node_id for one in node.members()], "the successor")
+    assert (await team.send(node, "/models/keys/revoke", {"name": "carol"})).json()["unreached"] == ["the former c"]
