@@ -191,7 +191,9 @@ def office(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Office]:
         shared = site.lab.variables
 
         def with_own_run_store(host: str) -> dict[str, str]:
-            return shared(host) | {"XDG_STATE_HOME": str(tmp_path / f"{host}.state")}
+            variables = shared(host) | {"XDG_STATE_HOME": str(tmp_path / f"{host}.state")}
+            del variables["MESHNODE_RUNS"]  # a sleeping laptop could hold the lock of a shared store
+            return variables
 
         monkeypatch.setattr(site.lab, "variables", with_own_run_store)
         for host in sorted(ADDRESSES.keys() - {"a"}):
