@@ -39,6 +39,7 @@ class Attempt:
     attempts, by name. notes: a private folder for the gateway to create. exact_replay: see `JobOptions`.
     flex_for_s: how long it may still wait for flex tiers; None without economy mode. receipt: the job's, to add to.
     shell: set if the command runs in place. It then keeps its keys, gets its servers' errors, and never restarts.
+    argument_secrets: see `JobSpec`.
     """
 
     run_id: str

@@ -27,7 +27,7 @@ def dollars(usd: float) -> str:
 
 
 def absent_node_names(members: Iterable[tuple[str, str, str]]) -> list[str]:
-    """Name the nodes whose last spend records may be missing. members: the name, role and state of each."""
+    """Name the absent nodes, whose last spend records may be missing. members: the name, role and state of each."""
     nodes = [(name, state) for name, role, state in members if role == "node" and state != "left"]
     live = {name for name, state in nodes if state == "alive"}
     absent = {name for name, state in nodes if state != "alive"}

@@ -88,8 +88,7 @@ class AttemptGateway:
             for secret in secrets_of({name: value}):
                 self._codec.add_secret(name, secret)
         for number, secret in enumerate(sorted(attempt.argument_secrets, key=len, reverse=True), 1):
-            if self._codec.hide(secret) == secret:
-                self._codec.add_secret(f"ARGUMENT_{number}", secret)
+            self._codec.add_unless_hidden(f"ARGUMENT_{number}", secret)
         self._origin = Origin(run=attempt.run_id)
         self._terms = attempt.terms
         self._flights: dict[Flight, asyncio.Task[None]] = {}
@@ -203,8 +202,7 @@ class AttemptGateway:
         origin = replace(call.origin, run=run, inner_run="" if inner_run == run else inner_run, mark=self.mark)
         call = self._terms.apply(with_changes(call, origin=origin))
         for secret in client.credentials:
-            if self._codec.hide(secret) == secret:
-                self._codec.add_secret("API_KEY", secret)
+            self._codec.add_unless_hidden("API_KEY", secret)
         keyed, server = (call.in_mesh, "") if isinstance(call, NamedCall) and call.in_mesh else (call, client.server)
         key = RequestKey(keyed, client.headers.get(CALLER_HEADER, b""), server, self._uploads.mask)
         try:

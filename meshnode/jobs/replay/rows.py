@@ -89,6 +89,11 @@ class RowCodec:
             for number, form in enumerate(dict.fromkeys([value, json.dumps(value)[1:-1]])):
                 self._placeholders[form] = f"<{'escaped ' * number}secret {name}>"
 
+    def add_unless_hidden(self, name: str, value: str) -> None:
+        """Like `add_secret`, but a value that is already hidden keeps its name."""
+        if self.hide(value) == value:
+            self.add_secret(name, value)
+
     def encode(
         self,
         key: RequestKey,
