@@ -14,7 +14,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[1]
 BUILD = ROOT / "build/docs"
-START = ("README.md", "meshnode/server/dashboard/icon.svg")
+START = ("README.md", "docs/site.css", "meshnode/server/dashboard/icon.svg")
 LINK = re.compile(r"\]\(([^)#:\s]+)(?:#[^)]*)?\)")
 CODE = re.compile(r"`[^`]+`")
 
