@@ -5,5 +5,13 @@ import dspy
 import meshnode
 
 app = meshnode.App()
-app.lm(lambda: dspy.LM("mesh/gpt-4o-mini"))
-app.program("triage")(lambda: dspy.Predict("ticket -> answer"))
+
+
+@app.lm
+def model():
+    return dspy.LM("mesh/gpt-4o-mini")
+
+
+@app.program("triage")
+def triage():
+    return dspy.Predict("ticket -> answer")

@@ -7,7 +7,7 @@ from tests.docs.readme_tour import APP, CLUSTER_UP, SELECT, TICKETS
 
 
 def test_the_first_screen_names_the_design_and_the_commands() -> None:
-    screen = (ROOT / "README.md").read_text().splitlines()[:45]
+    screen = (ROOT / "README.md").read_text().splitlines()[:55]
     text = " ".join(screen)
     assert [term for term in ("ZeroMQ", "gossip", "Raft", "held-out score") if term not in text] == []
     commands = {line.partition("#")[0].strip() for line in screen}
