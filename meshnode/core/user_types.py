@@ -91,7 +91,8 @@ def stand_ins(value: Any, depth: int = 6) -> Iterator[StandIn]:
     if type(value) is StandIn:
         yield value
     elif depth > 0 and type(value) in (list, tuple, dict):
-        for item in value.values() if type(value) is dict else value:
+        items = value.values() if type(value) is dict else value
+        for item in items:
             yield from stand_ins(item, depth - 1)
 
 

@@ -228,8 +228,11 @@ def _rules(declared: type) -> dict[str, Rule]:
 
 def check_metrics(program: Any, metrics: Any) -> None:
     """Like `check_program_and_metric`, but also accept a list of metrics."""
-    for metric in metrics if isinstance(metrics, list | tuple) and metrics else [metrics]:
-        check_program_and_metric(program, metric)
+    if isinstance(metrics, list | tuple) and metrics:
+        for metric in metrics:
+            check_program_and_metric(program, metric)
+    else:
+        check_program_and_metric(program, metrics)
 
 
 def check_program_and_metric(program: Any, metric: Any) -> None:

@@ -210,11 +210,13 @@ class Jobs:
     async def _package(
         self, command: str | Sequence[str], folder: str | os.PathLike[str] | None, options: Mapping[str, object]
     ) -> Package:
-        words = [os.fspath(word) for word in ([command] if isinstance(command, str | os.PathLike) else command)]
+        given = [command] if isinstance(command, str | os.PathLike) else command
+        words = [os.fspath(word) for word in given]
         root = None if folder is None else Path(folder)
         packed = await asyncio.to_thread(package, words, root, options, self._site().known_secrets())
-        for warning in () if JOB_VARIABLE in os.environ else packed.warnings:
-            log.warning(warning)
+        if JOB_VARIABLE not in os.environ:
+            for warning in packed.warnings:
+                log.warning(warning)
         return packed
 
     async def _check_sweep(self, sweep: SweepHandle, request: JobRequest, count: int) -> None:
@@ -253,8 +255,13 @@ class Jobs:
         placement, keys = self._detached.placement.for_code(request.tags), self._site().keys
         has_host = request.wait_for_host or any(can_run_code(one, request.tags) for one in placement.candidates())
         if keys is None or not has_host:
-            options = " or ".join(["--here"] * (not request.each) + ["--wait-for-host"] * (keys is not None))
-            raise Unreachable(no_host(self._mesh, request.tags) + (options and f", or add {options}"))
+            options = []
+            if not request.each:
+                options.append("--here")
+            if keys is not None:
+                options.append("--wait-for-host")
+            advice = f", or add {' or '.join(options)}" if options else ""
+            raise Unreachable(no_host(self._mesh, request.tags) + advice)
         if (request.workdir or request.score) and (older := older_hosts(self._mesh.members())):
             what = "starting in a subfolder" if request.workdir else "--score"
             raise InvalidInput(f"{what} needs a newer meshnode on all hosts; upgrade {', '.join(older)}")

@@ -114,7 +114,8 @@ class Cluster:
 
     def client_settings(self, name: str | None = None) -> dict[str, Any]:
         """Return the settings of a client, for asyncio: `Node(Config(**cluster.client_settings()))`."""
-        seeds = [self._node(one).gossip for one in ([name] if name else self._reachable() or self.names)]
+        names = [name] if name else self._reachable() or self.names
+        seeds = [self._node(one).gossip for one in names]
         shared = {key: value for key, value in self._settings.items() if key in MESH_WIDE_SETTINGS}
         client = {"role": "client", "port": 0, "http": False, "outbound_only": self._image is not None}
         return {"seeds": seeds, "key_file": self._directory / KEY_FILE, **shared, **client}
@@ -231,4 +232,6 @@ class Cluster:
 def _as_text(value: Any) -> str:
     if isinstance(value, Mapping):
         return json.dumps(dict(value))
-    return ",".join(value) if isinstance(value, list | tuple) else "" if value is None else str(value)
+    if isinstance(value, list | tuple):
+        return ",".join(value)
+    return "" if value is None else str(value)

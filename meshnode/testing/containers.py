@@ -122,7 +122,9 @@ def down(project: DockerProject) -> tuple[list[str], list[str]]:
 def status(project: DockerProject) -> list[dict[str, Any]]:
     """The nodes of a project, in the order of their numbers."""
     ids = docker("ps", "--all", "--quiet", "--no-trunc", "--filter", f"label={project.label}").split()
-    nodes = [_node_summary(found) for found in (_inspect(*ids) if ids else [])]
+    if not ids:
+        return []
+    nodes = [_node_summary(found) for found in _inspect(*ids)]
     return sorted(nodes, key=lambda node: [int(part) if part.isdecimal() else 0 for part in node["name"].split("-")])
 
 

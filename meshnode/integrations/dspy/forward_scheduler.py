@@ -158,8 +158,11 @@ class ForwardScheduler:
         if forward.observer is not None:
             forward.observer.add(*facts_of(forward.reply, self._nodes.names[node]))
             forward.observer.warnings.update(dict.fromkeys(forward.reply.warnings))
-            forward.observer.truncated += forward.reply.observed is not None and forward.reply.observed.truncated
-            forward.observer.cached += forward.reply.observed is not None and forward.reply.observed.cached
+            observed = forward.reply.observed
+            if observed is not None and observed.truncated:
+                forward.observer.truncated += 1
+            if observed is not None and observed.cached:
+                forward.observer.cached += 1
         if not forward.outcome.done():
             forward.outcome.set_result(forward.reply)
 

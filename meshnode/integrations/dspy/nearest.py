@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import copy
 import inspect
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 import dspy
@@ -90,7 +90,13 @@ def with_nearest(module: Any, index: NearestIndex, inputs: Mapping[str, Any]) ->
 
 
 def _leads_to_module(value: Any) -> bool:
-    items = value.values() if isinstance(value, dict) else value if isinstance(value, list | tuple) else (value,)
+    items: Iterable[Any]
+    if isinstance(value, dict):
+        items = value.values()
+    elif isinstance(value, list | tuple):
+        items = value
+    else:
+        items = (value,)
     return any(isinstance(one.__self__ if inspect.ismethod(one) else one, dspy.Module) for one in items)
 
 

@@ -161,7 +161,8 @@ class _Lookahead:
     def took(self, *, success: bool) -> None:
         """Record that DSPy consumed an attempt."""
         self._taken += 1
-        self._succeeded += success
+        if success:
+            self._succeeded += 1
 
     def close(self) -> None:
         """Cancel queued attempts and let running ones finish."""

@@ -40,10 +40,11 @@ class Original(NamedTuple):
         values = {name: encode_for_metric(value, name) for name, value in self.values.items()}
         data = pack([values, self.inputs, self.exact])
         pieces: list[bytes | int] = []
-        for number, encoded in enumerate(_encoded_data(fields) if values else ()):
-            if encoded in data:
-                before, _, data = data.partition(encoded)
-                pieces += [before, number]
+        if values:
+            for number, encoded in enumerate(_encoded_data(fields)):
+                if encoded in data:
+                    before, _, data = data.partition(encoded)
+                    pieces += [before, number]
         return pack([*pieces, data])
 
 

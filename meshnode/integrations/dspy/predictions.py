@@ -180,7 +180,9 @@ def _matching_models(fields: Mapping[str, Any], classes: Classes) -> dict[str, A
     found = {}
     for name, value in fields.items():
         first = value[0] if isinstance(value, list) and value else value
-        for kind in models if isinstance(first, dict) and first else ():
+        if not isinstance(first, dict) or not first:
+            continue
+        for kind in models:
             if kind.model_fields.keys() == first.keys() and not issubclass(kind, dspy.Signature):
                 found[name] = kind | list.__class_getitem__(kind)
     return found

@@ -45,7 +45,13 @@ def request_of(call: Any, engine: Any, *args: Any) -> tuple[Form, bytes]:
         except Exception:  # a custom engine may accept it all the same, and any other reports the problem itself
             fields = {"messages": history_messages(request), "max_tokens": request.config.max_tokens}
     fields |= fields.pop("extra_body", None) or {}
-    form: Form = "gemini" if "contents" in fields else "responses" if "input" in fields else "chat"
+    form: Form
+    if "contents" in fields:
+        form = "gemini"
+    elif "input" in fields:
+        form = "responses"
+    else:
+        form = "chat"
     return form, msgspec.json.encode(fields, enc_hook=repr)
 
 

@@ -179,5 +179,10 @@ def _profile_change(history: dict[int, float], origin: int, target: int, period:
     if not pairs:
         return 0.0
     actual, expected = map(sum, zip(*pairs, strict=True))
-    scale = min(MAX_SCALE, actual / expected) if expected else MAX_SCALE if actual else 1.0
+    if expected:
+        scale = min(MAX_SCALE, actual / expected)
+    elif actual:
+        scale = MAX_SCALE
+    else:
+        scale = 1.0
     return float(profile * scale - history[origin])

@@ -59,5 +59,10 @@ class CertificateExpiry:
 def _problem(kind: str, end: float, now: float) -> str:
     name, advice = _KINDS[kind]
     days = round((end - now) / DAY_S)
-    when = f"expires in {days} days," if days > 1 else "expires" if end > now else "expired"
+    if days > 1:
+        when = f"expires in {days} days,"
+    elif end > now:
+        when = "expires"
+    else:
+        when = "expired"
     return f"{name} {when} on {time.strftime('%Y-%m-%d at %H:%M UTC', time.gmtime(end))}: {advice}"

@@ -48,8 +48,7 @@ class NodeMesh:
         self._directory.apply(change)
         member = change.member
         self._announced.pop(member.node_id, None)  # it may have restarted
-        is_able = member.live_values and member.state == "alive"
-        self.live.set_hub_rank(member.node_id, 2 * (member.role != "node") + member.outbound_only if is_able else None)
+        self.live.set_hub_rank(member.node_id, _hub_rank(member))
         if member.state in ("dead", "left"):
             self.live.forget(member.node_id)
 
@@ -183,3 +182,13 @@ class NodeMesh:
     def serve(self, kind: type[Request[Any]] | type[Event], responder: Responder) -> None:
         """Register the handler for a message type."""
         self._dispatch.serve(kind, responder)
+
+
+def _hub_rank(member: Member) -> int | None:
+    """Rank a member as a hub of live values, lowest first: nodes before clients, then reachable ones. None is never."""
+    if not member.live_values or member.state != "alive":
+        return None
+    rank = 0 if member.role == "node" else 2
+    if member.outbound_only:
+        rank += 1
+    return rank

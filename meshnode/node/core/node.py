@@ -296,7 +296,9 @@ class CoreNode:
     @property
     def phase(self) -> Literal["joining", "serving", "leaving"]:
         """The node's lifecycle phase."""
-        return "leaving" if self._left.is_set() or self._leaving else "serving" if self._joined else "joining"
+        if self._left.is_set() or self._leaving:
+            return "leaving"
+        return "serving" if self._joined else "joining"
 
     standing = phase  # its name in earlier releases
 

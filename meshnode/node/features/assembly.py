@@ -65,8 +65,9 @@ class Assembly:
         """Build all components, ready to join. Call once. Raises ConfigError or AppError."""
         refuse_while_loading("start a node")
         config = self.config
-        for name, handler in self.app.handlers.items() if self.app is not None else ():
-            self.dispatch.serve_user(name, handler)
+        if self.app is not None:
+            for name, handler in self.app.handlers.items():
+                self.dispatch.serve_user(name, handler)
         work = TaskService(self.app, config, self.mesh, self.spans)
         declared = self.app.variables if self.app is not None else {}
         core = await self.core.make(self._profile(work.programs), declared, self.http.tls if self.http else None)
@@ -136,9 +137,11 @@ class Assembly:
         )
 
     def _add_listeners(self, events: NodeEvents) -> None:
-        for name, listener in self.app.event_listeners.items() if self.app is not None else ():
+        if self.app is None:
+            return
+        for name, listener in self.app.event_listeners.items():
             events.on_event(name, listener)
-        for name, listener in self.app.query_listeners.items() if self.app is not None else ():
+        for name, listener in self.app.query_listeners.items():
             events.on_query(name, listener)
 
     def _lm_cache(self) -> LmCache | None:

@@ -45,7 +45,12 @@ class Payer:
             return run, (self._node_id, run) in budgeted_runs
         run = split_payer(run)[1] or run
         is_nested = (self._node_id, run) in budgeted_runs
-        level = NESTED_LEVEL if is_nested else SWEEP_LEVEL if sweep_of(self.job) else 0
+        if is_nested:
+            level = NESTED_LEVEL
+        elif sweep_of(self.job):
+            level = SWEEP_LEVEL
+        else:
+            level = 0
         if peer is not None and peer.protocol_level < level:
             whose = f"run {run} inside a job" if is_nested else "a sweep"
             raise UnknownMethod(f"the release of {peer.name} cannot enforce the budget of {whose}; upgrade it")

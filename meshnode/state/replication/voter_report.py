@@ -23,9 +23,12 @@ def describe_tolerance(members: Sequence[Member], voters: Sequence[str], unavail
     count, majority, diskless = len(voters), len(voters) // 2 + 1, sum(one.diskless for one in voting)
     spare = count - len(down) - majority
     memory = f" ({diskless} without a data directory)" if diskless else ""
-    tolerated = (
-        f"{spare} may fail" if spare > 0 else "writes stop if a voter fails" if spare == 0 else "writes are paused"
-    )
+    if spare > 0:
+        tolerated = f"{spare} may fail"
+    elif spare == 0:
+        tolerated = "writes stop if a voter fails"
+    else:
+        tolerated = "writes are paused"
     if down:
         tolerated = f"{len(down)} {'is' if len(down) == 1 else 'are'} down, so {tolerated}"
     durability = f"a write needs {majority} of {counted(count, 'voter')}{memory}; {tolerated}"
@@ -36,6 +39,8 @@ def describe_votes(
     members: Sequence[Member], voters: Sequence[str], target: int, needed_format: int
 ) -> list[dict[str, Any]]:
     """Return the `votes` field of a node's status, which is empty while the voters are unknown."""
+    if not voters:
+        return []
     nodes = [
         one for one in members if one.node_id in voters or (one.role == "node" and one.state in ("alive", "suspect"))
     ]
@@ -57,7 +62,7 @@ def describe_votes(
 
     return [
         {"name": node.name, "node_id": node.node_id, "votes": node.node_id in voters, "reason": reason(node)}
-        for node in (nodes if voters else ())
+        for node in nodes
     ]
 
 

@@ -162,8 +162,12 @@ class WriteAheadLog:
         future = asyncio.get_running_loop().create_future()
 
         def on_done(error: Exception | None) -> None:
-            if not future.done():
-                future.set_result(None) if error is None else future.set_exception(error)
+            if future.done():
+                return
+            if error is None:
+                future.set_result(None)
+            else:
+                future.set_exception(error)
 
         self.call_when_synced(on_done)
         return future
@@ -305,8 +309,12 @@ class WriteAheadLog:
         future: asyncio.Future[Any] = loop.create_future()
 
         def resolve(result: Any, error: Exception | None) -> None:
-            if not future.done():
-                future.set_result(result) if error is None else future.set_exception(error)
+            if future.done():
+                return
+            if error is None:
+                future.set_result(result)
+            else:
+                future.set_exception(error)
 
         def work() -> None:
             result: Any = None

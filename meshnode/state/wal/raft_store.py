@@ -142,8 +142,12 @@ class RaftStore:
         done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
         def on_done(error: Exception | None) -> None:
-            if not done.done():
-                done.set_result(None) if error is None else done.set_exception(error)
+            if done.done():
+                return
+            if error is None:
+                done.set_result(None)
+            else:
+                done.set_exception(error)
 
         self.persist_with_callback(effect, on_done)
         return done
