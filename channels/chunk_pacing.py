@@ -60,7 +60,8 @@ class ChunkWindow:
         self.base_s = min(self.base_s, round_trip_s)
         self._shortest = min(self._shortest, round_trip_s)
         self._round += 1
-        self._slow += round_trip_s > self.base_s * 1.25
+        if round_trip_s > self.base_s * 1.25:
+            self._slow += 1
         if self._round < self.window:
             return
         if self._slow * 2 > self._round:

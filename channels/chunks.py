@@ -350,7 +350,12 @@ class Chunks:
 
 def without_body(message: Any) -> tuple[Any, bytes]:
     """Detach the body from a message and return both."""
-    field = "args" if isinstance(message, Request | Event) else "result" if isinstance(message, Response) else "body"
+    if isinstance(message, Request | Event):
+        field = "args"
+    elif isinstance(message, Response):
+        field = "result"
+    else:
+        field = "body"
     body: bytes = getattr(message, field)
     setattr(message, field, b"")
     return message, body

@@ -134,7 +134,8 @@ class MemoryWire:
         if (self.node_id, path.peer) in network.cuts or network.random.random() < faults.loss:
             network.lost += 1
             return "sent"
-        for _ in range(2 if network.random.random() < faults.duplication else 1):
+        deliveries = 2 if network.random.random() < faults.duplication else 1
+        for _ in range(deliveries):
             arrives_at = self._loop.time() + self._delay()
             if network.random.random() < faults.reorder:
                 arrives_at += network.random.uniform(0, faults.reorder_s)

@@ -137,9 +137,15 @@ class Peer:
 
     def summary(self) -> dict[str, Any]:
         """Return this peer's statistics."""
+        if self.path:
+            link = "up"
+        elif self.opening:
+            link = "opening"
+        else:
+            link = "down"
         return {
             **self.traffic.summary(),
-            "link": "up" if self.path else "opening" if self.opening else "down",
+            "link": link,
             "in_flight": self.in_flight,
             "serving": self.serving,
             "queued": self.queued(),

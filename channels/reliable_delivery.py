@@ -128,7 +128,8 @@ class ReliableDelivery:
             return
         first = next(iter(order.waiting))
         for sequence, unacked in islice(order.waiting.items(), limit):
-            self.retried += unacked.sent
+            if unacked.sent:
+                self.retried += 1
             unacked.sent = True
             self._push(peer, Reliable(sequence, first, unacked.message), unacked.size)
         order.retry_at = now + order.pause + order.waiting_bytes / SLOWEST_BYTES_PER_S

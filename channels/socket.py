@@ -287,6 +287,8 @@ class _SocketWatcher:
         self._timer = self._loop.call_at(next_aligned_time(self._loop, SAFETY_S), self._poll)
         # One combined poll is several times cheaper than one per socket, which matters on an idle node.
         missed = {socket for socket, _ in zmq_poll([(one.socket, zmq.POLLIN) for one in self._sockets], 0)}
-        for one in tuple(self._sockets) if missed else ():
+        if not missed:
+            return
+        for one in tuple(self._sockets):
             if one.socket in missed:
                 one.check()

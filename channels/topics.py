@@ -109,10 +109,13 @@ class Topics:
         new = {prefix: replay for prefix, replay in prefixes.items() if prefix not in peer.prefixes}
         peer.prefixes = prefixes
         self.forget_targets()
-        for name, record in self._topics.items() if new else ():
+        if not new:
+            return
+        for name, record in self._topics.items():
             replay = max((n for prefix, n in new.items() if covers(prefix, name)), default=0)
-            for message in list(record.latest)[-replay:] if replay > 0 else ():
-                self._post(peer, message, len(message.body))
+            if replay > 0:
+                for message in list(record.latest)[-replay:]:
+                    self._post(peer, message, len(message.body))
 
     def on_publish(self, peer: Peer, message: Publish, fresh: bool) -> None:
         """Deliver a publication to local subscribers unless it is stale or out of order."""

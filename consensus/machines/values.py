@@ -117,7 +117,9 @@ def checked_value(declaration: Declaration, value: Any) -> Value:
     if kind == "float" and type(value) is int and _INT_MIN <= value <= _INT_MAX:
         value = float(value)
     # Compare exact types, because isinstance would accept a bool as an int.
-    given = ("dict" if value.text.startswith(b"{") else "list") if type(value) is Json else type(value).__name__
+    given = type(value).__name__
+    if type(value) is Json:
+        given = "dict" if value.text.startswith(b"{") else "list"
     if type(value) is not _TYPES.get(kind, Json) or (type(value) is Json and given != kind):
         raise refuse(name, "type", f"{_short_repr(value)} is a {given}, the variable is a {kind}")
     if isinstance(value, (float, int)):

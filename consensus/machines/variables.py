@@ -586,7 +586,12 @@ class Variables:
 
 def size_of(value: Value, metadata: dict[str, str]) -> int:
     """Return a change's size for MAX_TOTAL_BYTES. Numbers are bounded by MAX_VARIABLES and MAX_HISTORY instead."""
-    size = len(value) if type(value) is str else len(value.text) if type(value) is Json else 0
+    if type(value) is str:
+        size = len(value)
+    elif type(value) is Json:
+        size = len(value.text)
+    else:
+        size = 0
     return size + sum(len(key) + len(text) for key, text in metadata.items()) if metadata else size
 
 

@@ -133,7 +133,11 @@ def command_in(entry: bytes) -> bytes | None:
         command = decode(_decoder, entry)
     except MALFORMED:
         return None
-    return command.command if isinstance(command, Run) else command.commands if isinstance(command, Runs) else None
+    if isinstance(command, Run):
+        return command.command
+    if isinstance(command, Runs):
+        return command.commands
+    return None
 
 
 class Table(msgspec.Struct, array_like=True):

@@ -64,7 +64,11 @@ class Reveal(msgspec.Struct, array_like=True, frozen=True):
 
 def to_fixed(score: float) -> int:
     """Convert a metric value to fixed point, clamping it to [0, 1]. NaN becomes 0."""
-    return 0 if not score > 0 else SCALE if score >= 1 else math.floor(score * SCALE + 0.5)
+    if not score > 0:
+        return 0
+    if score >= 1:
+        return SCALE
+    return math.floor(score * SCALE + 0.5)
 
 
 def reveal_error(
