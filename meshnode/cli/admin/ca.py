@@ -77,7 +77,10 @@ def request(data_dir: Path, as_json: bool) -> None:
     from meshnode.core.node_identity import load_identity
 
     node_id = load_identity(data_dir).node_id
-    print_json({"node_id": node_id}) if as_json else print_line(node_id)
+    if as_json:
+        print_json({"node_id": node_id})
+    else:
+        print_line(node_id)
 
 
 @ca.command()

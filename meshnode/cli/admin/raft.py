@@ -72,7 +72,10 @@ def remove(target: str, node: MeshConnection, as_json: bool) -> None:
 
 def _change(op: str, target: str, node: MeshConnection, as_json: bool, done: Callable[[Any], str]) -> None:
     after = post(node, "/raft?wait", {"op": op, "node": target}, timeout_s=UPLOAD_S)
-    print_json(after) if as_json else print_status(done(after))
+    if as_json:
+        print_json(after)
+    else:
+        print_status(done(after))
 
 
 def _describe_removal(target: str, after: dict[str, Any]) -> str:
@@ -109,7 +112,10 @@ def recover(data_dir: Path, yes: bool, as_json: bool) -> None:
 
     if not yes:
         status = disaster_recovery.summarize_log(data_dir)
-        print_json(asdict(status)) if as_json else print_status(_describe_recovery(status))
+        if as_json:
+            print_json(asdict(status))
+        else:
+            print_status(_describe_recovery(status))
         raise MeshError("nothing was changed; add --yes on the most up-to-date node only")
     done = disaster_recovery.recover(data_dir)
     if as_json:

@@ -32,10 +32,11 @@ def reload(everywhere: bool, host: str | None, node: MeshConnection, as_json: bo
     reloaded = post(target, "/reload", body, timeout_s=TIMEOUT_S + 5.0)["reloaded"]
     if as_json:
         print_json(reloaded)
-    for one in reloaded if not as_json else ():
-        if "error" not in one:
-            programs = ", ".join(one["programs"]) or "no program"
-            print_status(f"{one['node']} has loaded version {one['version'] or '(unknown)'}: {programs}")
+    else:
+        for one in reloaded:
+            if "error" not in one:
+                programs = ", ".join(one["programs"]) or "no program"
+                print_status(f"{one['node']} has loaded version {one['version'] or '(unknown)'}: {programs}")
     failed = [f"{one['node']}: {one['error']}" for one in reloaded if "error" in one]
     if failed:
         raise AppError("; ".join(failed))

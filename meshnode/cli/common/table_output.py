@@ -131,4 +131,6 @@ class TableOutput:
 
 def _as_fields(name: str, value: Any) -> dict[str, Any]:
     data = plain(value)
-    return {} if data is None else data if isinstance(data, dict) else {name: data}
+    if data is None:
+        return {}
+    return data if isinstance(data, dict) else {name: data}

@@ -31,7 +31,9 @@ class DoctorCheck:
     @property
     def status(self) -> str:
         """The status label for the table."""
-        return "PROBLEM" if not self.ok else "hint" if self.advice else "ok"
+        if not self.ok:
+            return "PROBLEM"
+        return "hint" if self.advice else "ok"
 
     def to_json(self) -> dict[str, Any]:
         """Return the fields for `--json`."""

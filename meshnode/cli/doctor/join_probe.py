@@ -90,7 +90,8 @@ def _send_probe(
     try:
         probe.settimeout(_CONNECT_S)
         probe.connect(address)
-        for timeout_s in (_CONNECT_S,) if prefix else _TIMEOUTS_S:  # a relay takes one request per connection
+        timeouts_s = (_CONNECT_S,) if prefix else _TIMEOUTS_S  # a relay takes one request per connection
+        for timeout_s in timeouts_s:
             sent = time.time()
             for envelope in envelopes:
                 request = JoinRequest(os.urandom(16), os.urandom(16).hex(), "doctor", "", _PADDING)

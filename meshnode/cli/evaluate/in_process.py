@@ -156,7 +156,12 @@ class InProcessProgramClient(ProgramClient):
         """Submit a run. With an app, it brings the current folder if any host accepts that."""
         config, app, load_error = self.config, self.config.app, None
         search, selection = options.pop("optimize", None), options.pop("select", None)
-        kind = SELECTION if selection is not None else EVALUATION if search is None else OPTIMIZATION
+        if selection is not None:
+            kind = SELECTION
+        elif search is not None:
+            kind = OPTIMIZATION
+        else:
+            kind = EVALUATION
         options = {**(search or selection or {}), **options}
 
         async def submit(node: Node) -> dict[str, Any]:

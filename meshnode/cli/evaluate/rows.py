@@ -109,7 +109,10 @@ class EvalRowWriter:
             self._report.write(_case(row))
         if row["score"] < 1 or row["error"]:
             entry = (-row["score"], int(row["error"] is not None), -row["index"], parse_row(row, example))
-            (heapq.heappush if len(self._worst) < WORST else heapq.heappushpop)(self._worst, entry)
+            if len(self._worst) < WORST:
+                heapq.heappush(self._worst, entry)
+            else:
+                heapq.heappushpop(self._worst, entry)
         elif self.correct is None:
             self.correct = parse_row(row, example)
 

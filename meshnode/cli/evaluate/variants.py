@@ -54,12 +54,13 @@ def print_variants(results: Sequence[tuple[str, Mapping[str, Any]]], *, as_json:
     further = list(dict.fromkeys(name for _, result in results for name in list(result.get("scores", ()))[1:]))
     is_raced = any("dropped" in result for _, result in results)
     columns = ("#score", "95 % interval", *(f"#{name}" for name in further), "#USD", "#median s", "#p95 s")
+    race_columns = ["examples"] if is_raced else []
     print_table(
-        ("variant", *["examples"] * is_raced, *columns, "#failed", "#truncated", "run"),
+        ("variant", *race_columns, *columns, "#failed", "#truncated", "run"),
         (
             (
                 label,
-                *[f"{result['examples']}{', dropped' * ('dropped' in result)}"] * is_raced,
+                *([_examples_cell(result)] if is_raced else []),
                 f"{result['score']:.2f}",
                 format_interval(result),
                 *(f"{result['scores'][name]:.2f}" if name in result.get("scores", ()) else None for name in further),
@@ -73,6 +74,13 @@ def print_variants(results: Sequence[tuple[str, Mapping[str, Any]]], *, as_json:
         ),
     )
     best = [result for _, result in results if "run" in result]
-    best.sort(key=lambda result: (-result["examples"] * is_raced, -result["score"]))
+    if is_raced:
+        best.sort(key=lambda result: (-result["examples"], -result["score"]))
+    else:
+        best.sort(key=lambda result: -result["score"])
     if len(best) > 1:
         print_status(f"to test the best against the next: meshnode runs diff {best[1]['run']} {best[0]['run']}")
+
+
+def _examples_cell(result: Mapping[str, Any]) -> str:
+    return f"{result['examples']}, dropped" if "dropped" in result else str(result["examples"])

@@ -292,9 +292,10 @@ def _report_shipment(packed: Package, *, shows_log: bool) -> None:
         print_status(
             f"Python {active.minor} and the package versions of {active.prefix} apply, unless the project pins others"
         )
-    with suppress(AppError):  # the host reports it
-        for warning in [] if shows_log else find_requirements(packed.folder, request.script, active=active).warnings:
-            warn_of_input(warning)
+    if not shows_log:
+        with suppress(AppError):  # the host reports it
+            for warning in find_requirements(packed.folder, request.script, active=active).warnings:
+                warn_of_input(warning)
     own = {flag for option in submit.params for flag in option.opts} & {
         "--budget-usd",
         "--price",

@@ -34,7 +34,8 @@ def command_line(**changes: str | bool) -> str:
         elif option.secondary_opts and values.get(option.name) is False:
             flags.append(option.secondary_opts[0])
         elif option.name in values:
-            for value in values[option.name] if option.multiple else [values[option.name]]:
+            given = values[option.name] if option.multiple else [values[option.name]]
+            for value in given:
                 flags += option.opts[:1] if option.is_flag else [option.opts[0], value]
     return shlex.join(["meshnode", str(context.command.name), *flags, "--", *words])
 

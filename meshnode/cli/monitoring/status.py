@@ -194,8 +194,10 @@ def _named(key: str, value: Any, names: dict[str, str]) -> object:
         return "unknown" if value is None else ", ".join(value) or "none"
     if key not in ("leader", "voters", "learners", "outdated"):
         return _plain(value)
-    ids = value if isinstance(value, list) else [value] if value else []
-    return ", ".join(f"{names.get(one, 'unknown')} ({one[:12]})" for one in ids) or "none"
+    if not value:
+        return "none"
+    ids = value if isinstance(value, list) else [value]
+    return ", ".join(f"{names.get(one, 'unknown')} ({one[:12]})" for one in ids)
 
 
 def _arguments(schema: dict[str, Any]) -> str:

@@ -37,7 +37,10 @@ def tap(node: MeshConnection, as_json: bool, wanted: str, count: int | None) -> 
     print_waiting("operations")
     read = partial(get_lines, path=f"/tap?filter={quote(wanted)}", keepalives=True)
     for number, line in enumerate(across_restarts(node, read, caveat=" (operations until then are not shown)"), 1):
-        print_json(line, on_one_line=True) if as_json else print_line(readable(line))
+        if as_json:
+            print_json(line, on_one_line=True)
+        else:
+            print_line(readable(line))
         if number == count:
             return
 

@@ -171,7 +171,14 @@ class TopView:
                 continue
             node_id, status = one["node_id"], statuses.get(one["node_id"])
             leads = leading is not None and node_id == leading["leader"]
-            role = "leader" if leads else "voter" if node_id in voters else "client" if one["role"] == "client" else ""
+            if leads:
+                role = "leader"
+            elif node_id in voters:
+                role = "voter"
+            elif one["role"] == "client":
+                role = "client"
+            else:
+                role = ""
             cpu = self.rates.get(node_id, {}).get("cpu")
             rows.append(
                 (

@@ -45,7 +45,7 @@ def promote(
     `demos select` or DSPy's `save`. A state that the program cannot load is rejected, and so is one that tested worse
     than its base.
     """
-    if (source is not None) + rollback + history != 1:
+    if [source is not None, rollback, history].count(True) != 1:
         raise click.UsageError("give one of: a run or file to promote, --rollback, --history")
     if history:
         _print_history(get(node, program_path(program)), as_json=as_json)

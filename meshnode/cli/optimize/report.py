@@ -80,7 +80,12 @@ def held_out_pairs(held_out: dict[str, Any] | None, best: int, base: str = "the 
     details += [f"{held_out[name]} {name}" for name in ("failed", "cached") if held_out.get(name)]
     interval = describe_difference_interval(*held_out["difference_interval"])
     is_worse = why_worse({"held_out": held_out}) is not None
-    verdict = "established" if held_out["established"] else "worse than the base" if is_worse else "not established"
+    if held_out["established"]:
+        verdict = "established"
+    elif is_worse:
+        verdict = "worse than the base"
+    else:
+        verdict = "not established"
     difference = f"{held_out['difference']:+.2f} over {base.format(held_out['base_score'])}"
     return {
         "held-out score": f"{held_out['score']:.2f} ({'; '.join(details)})",
@@ -100,14 +105,15 @@ def print_trials(trials: list[dict[str, Any]]) -> None:
             f"{one['examples']}, dropped" if "dropped" in one else one.get("examples"),
             one["failed"] or "",
             one["demos"],
-            *([one.get("model")] * has_models),
+            *([one.get("model")] if has_models else []),
             " ".join(f"{name}={_short(str(value))}" for name, value in one.get("variables", {}).items()),
             _short(one.get("instructions", "")),
             one.get("error") or _origin(one),
         )
         for one in scored[:ROWS]
     )
-    parts = ("#demos", *["model"] * has_models, "variables", "instructions")
+    model_columns = ["model"] if has_models else []
+    parts = ("#demos", *model_columns, "variables", "instructions")
     print_table(("#trial", "#score", "examples", "#failed", *parts, "from"), rows)
 
 

@@ -98,7 +98,8 @@ def _curve(trials: Sequence[Progress], width: int) -> list[str]:
     if len(points) < 2:
         return []
     title = "best score against " + ("dollars spent" if is_priced else "trials")
-    return ["", title, *plot(points, width=max(20, min(60, width - 8)), height=PLOT_LINES, unit=" USD" * is_priced)]
+    unit = " USD" if is_priced else ""
+    return ["", title, *plot(points, width=max(20, min(60, width - 8)), height=PLOT_LINES, unit=unit)]
 
 
 def _table(trials: Sequence[Progress], best: int, rows: int) -> list[RenderableType]:
@@ -142,5 +143,8 @@ def _diff(diff: Progress) -> RenderableType:
         words = " ".join(text.split())
         if kind == "same" and len(words) > 3 * CONTEXT_CHARS:
             words = f"{words[:CONTEXT_CHARS]} … {words[-CONTEXT_CHARS:]}"
-        line.append(" " * text[0].isspace()).append(visible(opening + words + closing) if words else "", style)
+        if text[0].isspace():
+            line.append(" ")
+        if words:
+            line.append(visible(opening + words + closing), style)
     return line

@@ -176,7 +176,11 @@ def cancel(run: str, node: MeshConnection, as_json: bool) -> None:
     """
     target = resolve(run, node)
     if target.form == "attached" and _cancel_selection(target.run, node):
-        (print_json if as_json else print_pairs)({"run": target.run, "status": "cancelled"})
+        cancelled = {"run": target.run, "status": "cancelled"}
+        if as_json:
+            print_json(cancelled)
+        else:
+            print_pairs(cancelled)
     else:
         _control("cancel", run, target, node, as_json=as_json)
 

@@ -147,8 +147,11 @@ def broken_uploads(store: Runs, statuses: Mapping[str, str]) -> dict[str, LocalN
     from meshnode.storage.pruning import EVERY_RUN
     from meshnode.storage.runs import MESH
 
-    nodes, found = local_meshes(), {}
-    for run in store.list_runs(limit=EVERY_RUN) if nodes else ():
+    nodes = local_meshes()
+    if not nodes:
+        return {}
+    found = {}
+    for run in store.list_runs(limit=EVERY_RUN):
         node = nodes.get(run.settings.get(MESH, ""))
         if node is not None and run.settings.get("detached") and run.state == "running" and run.run_id not in statuses:
             with suppress(MeshError):

@@ -45,7 +45,8 @@ def print_rows(
         inputs, wanted, came = split(row.example, row.prediction, labels)
         output = error_line(row) or line_of(came, CELL)
         score = f"{row.score:g}" if scored else None
-        notes = line_of(" ".join(filter(None, ("[truncated]" * row.truncated, row.feedback))), CELL)
+        marker = "[truncated]" if row.truncated else ""
+        notes = line_of(" ".join(filter(None, (marker, row.feedback))), CELL)
         table.append((row.index, score, line_of(inputs, CELL), line_of(wanted, CELL), output, notes, row.node))
     if not table:
         print_status(none)

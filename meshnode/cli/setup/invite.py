@@ -27,7 +27,7 @@ def invite(
 
     Its token works once. Whoever uses it gets the mesh key, and so full access to the mesh.
     """
-    if is_listing + (revoke is not None) + (address is not None) > 1:
+    if [is_listing, revoke is not None, address is not None].count(True) > 1:
         raise click.UsageError("give only one of --list, --revoke and --address")
     if is_listing:
         _list(node, as_json=as_json)

@@ -101,7 +101,10 @@ def list_(node: MeshConnection, as_json: bool) -> None:
 def get(name: str, consistency: str, node: MeshConnection, as_json: bool) -> None:
     """Print a variable's value."""
     found = http_client.get(node, f"/variables/{_quoted(name)}?consistency={consistency}")
-    print_json(found) if as_json else print_value(_shown(found["value"]))
+    if as_json:
+        print_json(found)
+    else:
+        print_value(_shown(found["value"]))
 
 
 @variables.command("set", cls=DashValueCommand)
@@ -173,7 +176,10 @@ def watch(name: str | None, current: bool, after: int | None, node: MeshConnecti
     print_waiting(f"changes of {name or 'all variables'}")
     try:
         for change in across_restarts(node, changes.read):
-            print_json(change, on_one_line=True) if as_json else print_line(_line(change))
+            if as_json:
+                print_json(change, on_one_line=True)
+            else:
+                print_line(_line(change))
     except Unreachable as error:
         if not isinstance(changes, ResumingWatch):
             raise
@@ -233,7 +239,10 @@ def register(
         "description": description,
     }
     done = _post(node, name, body)
-    print_json(done) if as_json else print_status(f"{name} is registered")
+    if as_json:
+        print_json(done)
+    else:
+        print_status(f"{name} is registered")
 
 
 @variables.command()
@@ -252,7 +261,10 @@ def unregister(name: str, node: MeshConnection, as_json: bool) -> None:
         raise InvalidInput(f"variable {name!r} is declared by the app and not registered; there is nothing to remove")
     done = _post(node, name, {"op": "unregister"})
     ended = f", which ends the session of {known['holder']}" if "holder" in known else ""
-    print_json(done) if as_json else print_status(f"{name} is removed{ended}")
+    if as_json:
+        print_json(done)
+    else:
+        print_status(f"{name} is removed{ended}")
 
 
 @variables.command()
