@@ -187,21 +187,17 @@ def _fence(store: SqlCopies, epochs: dict[str, int], run_ids: Set[str]) -> None:
 def _take_over_runs(machine: Machine, stored: Set[str], copy: Copy, epochs: dict[str, int], ended: EndedRuns) -> None:
     """Make the restored copy the only one of each stored run. The mesh adds a second one, and resumes the run."""
     current = [ended.records.get(record.run_id, record) for record in machine.runs]
-    records = [
-        replace(
-            record,
-            copies=(copy,),
-            owner=copy.node,
-            status="queued" if record.status in ACTIVE else record.status,
-            epoch=epochs[record.run_id],
-            sequence=0,
-        )
-        if record.run_id in stored
-        else replace(record, epoch=epochs[record.run_id])  # so that it covers a copy from an earlier restore
-        if record.status == "deleted" or record.run_id in ended.elsewhere
-        else record
-        for record in current
-    ]
+    records = []
+    for record in current:
+        if record.run_id in stored:
+            status = "queued" if record.status in ACTIVE else record.status
+            epoch = epochs[record.run_id]
+            records.append(replace(record, copies=(copy,), owner=copy.node, status=status, epoch=epoch, sequence=0))
+        elif record.status == "deleted" or record.run_id in ended.elsewhere:
+            # The new epoch covers a copy from an earlier restore.
+            records.append(replace(record, epoch=epochs[record.run_id]))
+        else:
+            records.append(record)
     machine.runs.restore(msgspec.msgpack.encode(records))
     if ended.records and machine.format >= formats.RUN_ACCOUNTS:
         machine.run_accounts.adopt()  # closes their accounts

@@ -211,7 +211,8 @@ class DetachedRuns:
 
     def _handle(self, run_id: str, name: str) -> RunHandle:
         kind = self._kinds.get(name)
-        handle: RunHandle = (kind.handle if kind and kind.handle else RunHandle)(self._mesh, self.placement, run_id)
+        handle_class = kind.handle if kind and kind.handle else RunHandle
+        handle: RunHandle = handle_class(self._mesh, self.placement, run_id)
         handle._kind = kind
         return handle
 

@@ -32,7 +32,9 @@ async def chunk_parts(first: int, content: AsyncIterable[bytes]) -> AsyncIterato
 
 async def read_chunks(read: Read, first: int, start: int, end: int) -> AsyncIterator[bytes]:
     """Yield the bytes from `start` to `end` of a stream that `chunk_parts` has cut. Raises StorageError."""
-    for at in range(start - start % CHUNK_BYTES, end, CHUNK_BYTES) if end > start else ():
+    if end <= start:
+        return
+    for at in range(start - start % CHUNK_BYTES, end, CHUNK_BYTES):
         yield (await required_part(read, first + at // CHUNK_BYTES))[max(0, start - at) : end - at]
 
 

@@ -88,7 +88,8 @@ async def deliver(url: str, message: dict[str, Any]) -> None:
             if status < 300:
                 return
             problem = f"HTTP {status}"
-            rejections += status < 500 and status not in (408, 429)
+            if status < 500 and status not in (408, 429):
+                rejections += 1
         gives_up = rejections >= MAX_REJECTIONS or time.monotonic() - began_s > GIVE_UP_S
         if gives_up or delay_s == RETRY_S:
             what = "giving up" if gives_up else "will retry"

@@ -165,7 +165,12 @@ async def _prepare_selection(engine: Engine, submission: Submission) -> Prepared
     request = selection.selection_request(program, options)
     if request.tolerate is None:
         options.pop("tolerate", None)  # earlier releases reject it
-    newer = "a tolerance" if "tolerate" in options else "" if isinstance(request.k, int) else 'k="auto"'
+    if "tolerate" in options:
+        newer = "a tolerance"
+    elif not isinstance(request.k, int):
+        newer = 'k="auto"'
+    else:
+        newer = ""
     if newer and (older := outdated(mesh.members(), BOUNDED_FORMAT)):
         raise InvalidInput(
             f"{older[0].name} could not take over a detached selection with {newer}; upgrade it, or run attached"

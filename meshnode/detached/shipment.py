@@ -135,7 +135,8 @@ async def read_any_copy(mesh: Mesh, run_id: str, section: Section, after: int) -
     if mesh.state.machine.runs.get(run_id) is None:
         await mesh.state.barrier("linearizable")
     record, problem = mesh.state.machine.runs.get(run_id), "it has no copy"
-    for copy in sorted(record.copies if record else (), key=lambda one: one.node != mesh.me.node_id):
+    copies = record.copies if record else ()
+    for copy in sorted(copies, key=lambda one: one.node != mesh.me.node_id):
         try:
             return await mesh.request(copy.node, ReadCopy(run_id, section, after), timeout_s=READ_S)
         except MeshError as error:

@@ -67,11 +67,15 @@ def serve_writes(mesh: Mesh, store: LocalStore) -> None:
 async def fetch_intact(mesh: Mesh, damage: DamagedValue) -> bytes:
     """Return a damaged value as another node has it, or nothing."""
     record = mesh.state.machine.runs.get(damage.run_id)
+    if record is None:
+        return b""
     request = ReadCopy(damage.run_id, damage.section, damage.key - 1, may_repair=False)
-    for node in {copy.node for copy in (record.copies if record else ())} - {mesh.me.node_id}:
+    for node in {copy.node for copy in record.copies} - {mesh.me.node_id}:
         with suppress(MeshError):
             page = await mesh.request(node, request, timeout_s=READ_S)
-            return page.parts[0].data if page.parts else page.rows[0].outcome if page.rows else b""
+            if page.parts:
+                return page.parts[0].data
+            return page.rows[0].outcome if page.rows else b""
     return b""
 
 

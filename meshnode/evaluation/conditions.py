@@ -68,7 +68,8 @@ class Conditions:
         found: dict[str, Any] = {}
         files: dict[str, None] = {}
         for (kind, name), texts in sorted(self._values.items()):
-            values: list[Any] = [from_json(text.encode()) for text in (sorted(texts) if kind == "models" else texts)]
+            ordered = sorted(texts) if kind == "models" else texts
+            values: list[Any] = [from_json(text.encode()) for text in ordered]
             # File digests are recorded per node, and are empty until a push replaces the node's own files.
             if kind == "files":
                 files |= dict.fromkeys(one or "none" for one in values if any(values))
@@ -132,11 +133,12 @@ def labeled(conditions: Mapping[str, Any]) -> dict[str, str]:
 def mixed(conditions: Mapping[str, Any]) -> list[str]:
     """Describe what changed during a run. A program may call several models, with any settings."""
     fixed = {kind: values for kind, values in conditions.items() if kind != "models"}
-    return [
-        f"{label}: {', then '.join(_shortened(_text(value)) for value in values[:3])}{', …' * (len(values) > 3)}"
-        for label, values in _by_label(fixed).items()
-        if len(values) > 1
-    ]
+    return [f"{label}: {_in_sequence(values)}" for label, values in _by_label(fixed).items() if len(values) > 1]
+
+
+def _in_sequence(values: list[Any]) -> str:
+    text = ", then ".join(_shortened(_text(value)) for value in values[:3])
+    return f"{text}, …" if len(values) > 3 else text
 
 
 def differences(before: Mapping[str, Any], after: Mapping[str, Any]) -> dict[str, tuple[str, str]]:

@@ -214,6 +214,12 @@ class Evaluation:
             accounted=run is not None,
             **self._task_context.task_fields() | pinned,
         )
+        if may_retrieve(state):
+            min_format = NEAREST_FORMAT
+        elif needs_options:
+            min_format = OPTIONS_FORMAT
+        else:
+            min_format = 0
         self._nodes = NodeTracker(
             mesh,
             program,
@@ -223,7 +229,7 @@ class Evaluation:
             tags=settings.tags,
             local_slots=settings.local_slots,
             wait_for_nodes=settings.wait_out_outages,
-            min_format=NEAREST_FORMAT if may_retrieve(state) else OPTIONS_FORMAT if needs_options else 0,
+            min_format=min_format,
         )
         self._pending: dict[int, PendingExample] = {}
         self._replaced: dict[int, Row] = {}  # the stored rows of the examples that run again
@@ -308,12 +314,13 @@ class Evaluation:
 
         They may include rows that were not reached or not replaced, and rows that were written during the stop.
         """
-        for row in () if self._settings.predictions else self._outages.provisional_rows():
-            old = self._replaced.get(row.index)
-            if row.error is not None and old is not None and old.error is not None and not old.error.is_provisional:
-                self._store(replace_in(row, error=replace_in(row.error, is_provisional=False)), lambda *_: None)
-            else:
-                self._store(row, lambda *_: None)
+        if not self._settings.predictions:
+            for row in self._outages.provisional_rows():
+                old = self._replaced.get(row.index)
+                if row.error is not None and old is not None and old.error is not None and not old.error.is_provisional:
+                    self._store(replace_in(row, error=replace_in(row.error, is_provisional=False)), lambda *_: None)
+                else:
+                    self._store(row, lambda *_: None)
         if not journal.is_whole_run or self._is_complete():
             return False
         if not self._done.done():

@@ -190,7 +190,8 @@ class OutageDetector:
         self._streak = 0
         self._attempts.pop(index, None)
         for failure in self._held.values():
-            failure.successes += failure.at <= started
+            if failure.at <= started:
+                failure.successes += 1
 
     def failed(self, index: int, error: TaskError, stage: Stage, now: float, *, may_hold: bool = True) -> bool:
         """Record an example's failure in this stage. Return True if it is held, and False if it is final."""
@@ -278,7 +279,13 @@ class OutageDetector:
         if not suspects:
             return
         stages = {failure.stage for failure in self._held.values()}
-        stage: Stage = "build" if "build" in stages else "program" if "program" in stages else "metric"
+        stage: Stage
+        if "build" in stages:
+            stage = "build"
+        elif "program" in stages:
+            stage = "program"
+        else:
+            stage = "metric"
         is_partial = any(failure.successes for failure in self._held.values()) and len(suspects) >= BURST
         for number in range(min(self.good, PROBES if is_partial else 1)):
             error = yield from self._probe(Probe(number, stage))
@@ -424,7 +431,8 @@ class OutageDetector:
             yield
 
     def _start(self, index: int) -> None:
-        self.retries += self._held.pop(index, None) is not None
+        if self._held.pop(index, None) is not None:
+            self.retries += 1
         self._running[index] = self._events
         self._actions.append(Start(index))
 

@@ -73,7 +73,8 @@ class RowAggregator:
         """Add (1) or remove (-1) a stored row that counts in the progress until it is accepted or replaced."""
         self._standing += sign
         self._standing_sum += sign * row.score
-        self._standing_failed += sign * (row.error is not None)
+        if row.error is not None:
+            self._standing_failed += sign
 
     async def recounted(self, stored: AsyncIterable[tuple[Row, bytes]]) -> RowAggregator:
         """Return an aggregator of these rows instead of the accepted ones. They are in order, but may have gaps."""
@@ -155,7 +156,8 @@ class RowAggregator:
         self._unordered_sum += row.score
         if row.error is not None:
             self.failed += 1
-            self.infrastructure_failed += is_infrastructure_failure(row.error)
+            if is_infrastructure_failure(row.error):
+                self.infrastructure_failed += 1
             self._causes.add(f"{row.error.type}: {row.error.message}")
         self._nodes[row.node] += 1
 

@@ -38,9 +38,12 @@ class RowStatistics:
         """Add a row, with the digest of its example."""
         self._interval.add(digest, row.score)
         self._data.update(digest)
-        self._failed += row.error is not None
-        self.truncated += row.truncated
-        self.cached += row.cached
+        if row.error is not None:
+            self._failed += 1
+        if row.truncated:
+            self.truncated += 1
+        if row.cached:
+            self.cached += 1
         for name, score in row.scores.items():
             if name in self._sums or len(self._sums) < MAX_SCORE_NAMES:
                 self._sums[name] = self._sums.get(name, 0.0) + score

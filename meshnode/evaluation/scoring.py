@@ -100,7 +100,8 @@ def _forget(_: Row) -> None:
 
 def _scored(row: Row, score: float, details: Scores | None) -> Row:
     """Return a row with its scores. An outage of any metric's model fails the row, so that it can run again."""
-    for error in details.errors.values() if details is not None else ():
-        if is_infrastructure_failure(error) or budget_error_of(error):
-            return replace(row, error=error)
+    if details is not None:
+        for error in details.errors.values():
+            if is_infrastructure_failure(error) or budget_error_of(error):
+                return replace(row, error=error)
     return replace(row, score=score).with_details(details)

@@ -56,7 +56,12 @@ _decode = msgspec.msgpack.Decoder(_Outcome).decode
 
 def to_finished(row: Row, digest: bytes) -> Finished:
     """Encode a row for the store. An `example` of type bytes is already packed."""
-    example = b"" if row.example is None else row.example if isinstance(row.example, bytes) else pack(row.example)
+    if row.example is None:
+        example = b""
+    elif isinstance(row.example, bytes):
+        example = row.example
+    else:
+        example = pack(row.example)
     details = _Details(*_get_details(replace(row, example=example, feedback=readable(row.feedback))))
     outcome = _Outcome(pack(row.prediction), row.node, row.error, details)
     return Finished(row.index, digest, row.score, row.error is not None, _encode(outcome))

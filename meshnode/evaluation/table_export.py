@@ -104,5 +104,7 @@ def _spread(name: str, value: Any) -> dict[str, Any]:
 
 
 def _short(value: Any) -> str:
-    text = "" if value is None else f"{value:.4g}" if isinstance(value, float) else str(value)
+    if value is None:
+        return ""
+    text = f"{value:.4g}" if isinstance(value, float) else str(value)
     return text if len(text) <= SHOWN else f"{text[:SHOWN]}…"

@@ -39,7 +39,9 @@ class Delta(msgspec.Struct, array_like=True, frozen=True):
     @property
     def last(self) -> int | None:
         """The key after which the next page starts, or None if this page is empty."""
-        return self.rows[-1].index if self.rows else self.parts[-1].number if self.parts else None
+        if self.rows:
+            return self.rows[-1].index
+        return self.parts[-1].number if self.parts else None
 
 
 class StoreInfo(msgspec.Struct, array_like=True, frozen=True):

@@ -36,7 +36,8 @@ def parse_columns(given: Columns | None) -> tuple[Column, ...]:
         return ()
     if isinstance(given, Mapping):
         return tuple(_column(str(name), str(source)) for name, source in given.items())
-    return tuple(column for text in ([given] if isinstance(given, str) else given) for column in _parse(text))
+    texts = [given] if isinstance(given, str) else given
+    return tuple(column for text in texts for column in _parse(text))
 
 
 def _parse(text: str) -> Iterable[Column]:
@@ -80,7 +81,8 @@ def _source(example: Mapping[str, Any], column: Column) -> str:
 def _value(example: Mapping[str, Any], column: Column) -> Any:
     value: Any = example
     source = _source(example, column)
-    for step in [source] if source in example else source.split("."):
+    steps = [source] if source in example else source.split(".")
+    for step in steps:
         try:
             value = value[int(step)] if isinstance(value, list | tuple) else value[step]
         except (KeyError, IndexError, ValueError, TypeError):

@@ -94,7 +94,9 @@ def _is_json(source: Source) -> bool:
 
 def _suffix(source: Source) -> str:
     suffixes = [suffix.lower() for suffix in source.path.suffixes]
-    return suffixes[-2] if source.packed and len(suffixes) > 1 else suffixes[-1] if suffixes else ""
+    if source.packed and len(suffixes) > 1:
+        return suffixes[-2]
+    return suffixes[-1] if suffixes else ""
 
 
 def _expanded(given: str | Path) -> list[str]:

@@ -48,4 +48,8 @@ def header_evidence(row: Sequence[str], below: Sequence[Sequence[str]]) -> int:
             has_name = True
         elif not shape and column and all(shapes):
             differs = True
-    return 2 if has_name else -1 if resembles else int(differs)
+    if has_name:
+        return 2
+    if resembles:
+        return -1
+    return 1 if differs else 0

@@ -34,7 +34,8 @@ def warn_of_summary_rows(rows: Iterable[dict[str, str]], name: str) -> Iterator[
     for row in chain(sample, rows):
         if last:
             count += 1
-            labeled += _has_label(last)
+            if _has_label(last):
+                labeled += 1
             sums = {key: total + value for key, total in sums.items() if (value := _number(last[key])) is not None}
         last = dict(row)  # the consumer may change its own
         yield row

@@ -95,7 +95,10 @@ def _text_of(value: Any, number_format: str) -> str:
     if _PERCENT.fullmatch(number_format):
         return f"{100 * value:.15g}%"
     if padded := _PADDED.fullmatch(number_format):
-        text = f"{value:0{len(number_format) + (value < 0)}.{len(padded[1] or '')}f}"
+        width = len(number_format)
+        if value < 0:
+            width += 1  # for the sign
+        text = f"{value:0{width}.{len(padded[1] or '')}f}"
         if float(text) == value:
             return text
     return str(value) if isinstance(value, int) else f"{value:.15g}"  # Excel keeps 15 digits

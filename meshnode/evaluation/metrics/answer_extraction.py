@@ -122,11 +122,12 @@ def _evaluated(text: str) -> str:
     text = text.replace("\u2044", "/")
     if any(scale in text.lower() for scale in SCALES):  # the patterns are slow, and few responses need them
         text = _SCALED.sub(_without_scales, text)
-    for pattern, value_of in _CLOSED_FORMS if _CLOSED_FORM_MARK.search(text) else ():
-        try:
-            text = pattern.sub(lambda found, value_of=value_of: repr(value_of(found)), text)  # type: ignore[misc]  # binds the loop variable
-        except (OverflowError, ValueError):
-            return ""
+    if _CLOSED_FORM_MARK.search(text):
+        for pattern, value_of in _CLOSED_FORMS:
+            try:
+                text = pattern.sub(lambda found, value_of=value_of: repr(value_of(found)), text)  # type: ignore[misc]  # binds the loop variable
+            except (OverflowError, ValueError):
+                return ""
     return re.sub(r"\^\{[^{}]*\}", "", text)  # the exponent of a unit
 
 

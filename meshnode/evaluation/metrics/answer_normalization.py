@@ -122,7 +122,9 @@ def text_of(value: Any) -> str:
     """Convert a value to a string. None, as from a model's refusal, becomes empty."""
     if isinstance(value, Enum):
         value = value.value
-    return value if isinstance(value, str) else "" if value is None else str(value)
+    if isinstance(value, str):
+        return value
+    return "" if value is None else str(value)
 
 
 def are_equal(one: Any, other: Any) -> bool:

@@ -33,7 +33,12 @@ def metric_mismatch(metric: str, examples: Iterable[Mapping[str, Any]]) -> str |
     if isinstance(answers[0], Mapping):
         inner = next((str(name) for name in answers[0] if name in ("text", "value", "answer")), "text")
         return f"an 'answer' is an object, which never equals a string; select a field: --map answer=answer.{inner}"
-    references = [right for answer in answers for right in (answer if isinstance(answer, list | tuple) else [answer])]
+    references: list[Any] = []
+    for answer in answers:
+        if isinstance(answer, list | tuple):
+            references.extend(answer)
+        else:
+            references.append(answer)
     if not any(text_of(right).strip() for right in references):
         return "all answers are empty, so only empty predictions will score"
     if metric == "choice" and {"choices", "options"} & seen[0].keys():

@@ -98,7 +98,9 @@ def classify(error: MeshError, *, silent: bool, retry_timeouts: bool = True) -> 
     silent: the request timed out without any response. retry_timeouts: whether to retry timed-out examples elsewhere.
     """
     if isinstance(error, MeshTimeout):
-        return Failure.GONE if silent else Failure.BROKE if retry_timeouts else Failure.REJECTED
+        if silent:
+            return Failure.GONE
+        return Failure.BROKE if retry_timeouts else Failure.REJECTED
     return _FAILURES.get(error.category, Failure.BROKE)
 
 
