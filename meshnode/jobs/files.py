@@ -66,11 +66,14 @@ def _place(written: Path, target: Path, run_id: str, digest: bytes, results: Col
 
 def _set_aside(target: Path, run_id: str) -> None:
     """Rename a file together with its journals, as far as they exist."""
-    if ends := [""] * os.path.lexists(target) + [end for end in JOURNALS if os.path.isfile(f"{target}{end}")]:
-        names = _backup_names(target, run_id)
-        backup = next(one for one in names if not any(os.path.lexists(f"{one}{end}") for end in ("", *JOURNALS)))
-        for end in ends:
-            os.rename(f"{target}{end}", f"{backup}{end}")
+    ends = [""] if os.path.lexists(target) else []
+    ends += [end for end in JOURNALS if os.path.isfile(f"{target}{end}")]
+    if not ends:
+        return
+    names = _backup_names(target, run_id)
+    backup = next(one for one in names if not any(os.path.lexists(f"{one}{end}") for end in ("", *JOURNALS)))
+    for end in ends:
+        os.rename(f"{target}{end}", f"{backup}{end}")
 
 
 def _relative_path(path: str) -> PurePosixPath:

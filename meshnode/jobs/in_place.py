@@ -148,7 +148,9 @@ class InPlaceExecution(Execution):
         if bypass is not None:
             self._command.has_bypassed_gateway = True
             self._warn_with_remedy(bypass.warning, may_be_vendor=bypass.is_to_vendor)
-        for host in self._proxy.tunneled if self._proxy else ():
+        if not self._proxy:
+            return
+        for host in self._proxy.tunneled:
             if MODEL_HOST.search(host) and not is_direct(f"https://{host}/", self._spec.direct):
                 self._warn_once(
                     f"--proxy does not open {host}, so requests to it from a program that is not Python have no "

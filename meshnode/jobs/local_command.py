@@ -166,12 +166,14 @@ def _stop(process: subprocess.Popen[bytes], gateway: str) -> None:
     signaled: set[psutil.Process] = set()
     deadline = time.monotonic() + GRACE_S
     while running := [one for one in signaled | _processes_of(process.pid, gateway) if _is_running(one)]:
-        is_late = time.monotonic() > deadline
-        for one in running if is_late else set(running) - signaled:
-            with suppress(psutil.Error):
-                one.kill() if is_late else one.terminate()
-        if is_late:
+        if time.monotonic() > deadline:
+            for one in running:
+                with suppress(psutil.Error):
+                    one.kill()
             return
+        for one in set(running) - signaled:
+            with suppress(psutil.Error):
+                one.terminate()
         signaled.update(running)
         time.sleep(POLL_S)
 

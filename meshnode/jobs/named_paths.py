@@ -23,7 +23,10 @@ def possible_paths(command: Sequence[str], values: Iterable[str] = ()) -> list[s
     """Return the arguments and values, and their parts as in `--data=a,b`, `@args.txt` or `sh -c "cat a"`."""
     words = list(values)
     for before, word in pairwise(command):
-        words += re.split(r"""[\s;&|<>()"']+""", word) if before == "-c" else [] if before == "-m" else [word]
+        if before == "-c":
+            words += re.split(r"""[\s;&|<>()"']+""", word)
+        elif before != "-m":
+            words.append(word)
     parts = (part for word in words for part in (word, *re.split("[=,@]", word)))
     return [part for part in dict.fromkeys(parts) if 0 < len(part) < 1000 and "\0" not in part]
 

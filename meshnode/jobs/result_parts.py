@@ -94,7 +94,8 @@ class ResultParts:
         await self._writer.write(Delta(parts=[*unused, *_copy_with_notice()]))
         by_size = sorted(self.listed.files, key=lambda one: one.size)
         count = sum(total <= COPY_BYTES for total in itertools.accumulate(one.size for one in by_size))
-        copied, notices = sorted(by_size[:count], key=lambda one: one.name), [_NOTICE] * (count < len(by_size))
+        copied = sorted(by_size[:count], key=lambda one: one.name)
+        notices = [_NOTICE] if count < len(by_size) else []
 
         async def content() -> AsyncIterator[bytes]:
             yield b"".join(one.data or b"" for one in notices)

@@ -166,7 +166,13 @@ class AttemptResults:
         """Drop the files that the script has deleted or replaced. The older ones have limits of their own."""
         folders = {folder for path in chosen for folder in folders_of(path)}
         # A file may be missing only while it is replaced. After a crash, the disk may have lost it.
-        uncertain = self._seen if self._is_running else () if self._has_run else self._files
+        uncertain: Collection[str]
+        if self._is_running:
+            uncertain = self._seen
+        elif self._has_run:
+            uncertain = ()
+        else:
+            uncertain = self._files
         older = {
             path: one.size
             for path, one in self._files.items()

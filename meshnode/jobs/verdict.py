@@ -130,9 +130,15 @@ def caveats(totals: JobTotals) -> str:
 def _carried_over(last: AttemptProgress) -> AttemptProgress:
     """Return the progress with which the next attempt starts."""
     is_further = last.requests > last.most_requests or (not last.has_paid and last.seconds > LONGER * last.most_seconds)
+    if is_further:
+        stalls = 0
+    elif last.counts:
+        stalls = last.stalls + 1
+    else:
+        stalls = last.stalls
     return AttemptProgress(
         most_requests=max(last.most_requests, last.requests),
         most_seconds=max(last.most_seconds, last.seconds),
-        stalls=0 if is_further else last.stalls + last.counts,
+        stalls=stalls,
         cause=last.cause,
     )

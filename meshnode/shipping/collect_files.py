@@ -245,7 +245,9 @@ class _IgnoreRules:
 
     def is_forced(self, path: str) -> bool:
         """Whether `.meshnodeignore` includes this file by its exact path."""
-        lines = (str(getattr(pattern, "pattern", "")).strip() for pattern in (self._own.patterns if self._own else ()))
+        if not self._own:
+            return False
+        lines = (str(getattr(pattern, "pattern", "")).strip() for pattern in self._own.patterns)
         return any(line in (f"!{path}", f"!/{path}") for line in lines)
 
     def is_excluded_by_user(self, path: str) -> bool:

@@ -51,7 +51,9 @@ def find_imports(root: Path, command: Sequence[str], shipped: Collection[str]) -
         if found.files.get(path := os.path.relpath(file, root), -1) >= need:
             continue
         found.files[path] = need
-        for level, name, inner in _imports_in(_parse(file), need) if path in shipped else ():
+        if path not in shipped:
+            continue
+        for level, name, inner in _imports_in(_parse(file), need):
             files = _files_of(name, file.parents[level - 1 : level] if level else search)
             pending += [(one, inner) for one in files]
             if not (level or files or (top := name.partition(".")[0]) in sys.stdlib_module_names):

@@ -89,7 +89,10 @@ async def _install_active_versions(uv: _Uv, needs: Requirements, flags: list[str
             return True
     urls = needs.active.urls
     imported = [pins[name] if name in urls else name for name in needs.active.imported if name in pins]
-    for added in (imported, []) if imported and needs.is_declared else (imported,):
+    attempts = [imported]
+    if imported and needs.is_declared:
+        attempts.append([])
+    for added in attempts:
         # uv prefers the versions in its output file, and changes only those that conflict or are unavailable.
         output = uv.write("preferred", (pin for name, pin in pins.items() if name not in urls))
         wanted = [*arguments, "-r", str(uv.write("imported", added))]

@@ -24,9 +24,13 @@ def poetry_requirements(poetry: Mapping[str, Any]) -> list[str]:
         _requirement(name, entry)
         for table in (poetry.get("dependencies", {}), poetry.get("dev-dependencies", {}), *groups)
         for name, entries in table.items()
-        for entry in (entries if isinstance(entries, list) else [entries])
+        for entry in _as_list(entries)
         if name != "python" and not (isinstance(entry, dict) and entry.get("optional"))
     ]
+
+
+def _as_list(entries: Any) -> list[Any]:
+    return entries if isinstance(entries, list) else [entries]
 
 
 def pipenv_requirements(packages: Mapping[str, Any]) -> list[str]:
@@ -107,6 +111,7 @@ def _requirement(name: str, entry: str | Mapping[str, Any]) -> str:
     markers += [f"sys_platform == '{fields['platform']}'"] if "platform" in fields else []
     markers += [f"sys_platform {fields['sys_platform']}"] if "sys_platform" in fields else []
     for operator, version in re.findall(r"([~<>=!]+)([^,]+)", version_range(fields.get("python", ""))):
-        markers.append(f"python_{'full_' * (version.count('.') > 1)}version {operator} '{version}'")
+        variable = "python_full_version" if version.count(".") > 1 else "python_version"
+        markers.append(f"{variable} {operator} '{version}'")
     wanted = f" @ {place}" if place else version_range(fields.get("version", ""))
     return name + extras + wanted + (f" ; {' and '.join(markers)}" if markers else "")

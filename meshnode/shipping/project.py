@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import os
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
 
@@ -102,7 +102,7 @@ def project_chunks(folder: Path, project: Project) -> Iterator[bytes]:
     pending = bytearray()
     for one in project.files:
         digest, size = hashlib.sha256(), 0
-        for chunk in read_chunks(one.path, folder / one.path) if one.data is None else [one.data]:
+        for chunk in _chunks_of(one, folder):
             size += len(chunk)
             if size > one.size:
                 break
@@ -117,3 +117,9 @@ def project_chunks(folder: Path, project: Project) -> Iterator[bytes]:
             )
     for start in range(0, len(pending), CHUNK_BYTES):
         yield bytes(pending[start : start + CHUNK_BYTES])
+
+
+def _chunks_of(file: File, folder: Path) -> Iterable[bytes]:
+    if file.data is not None:
+        return [file.data]
+    return read_chunks(file.path, folder / file.path)

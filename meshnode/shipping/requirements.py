@@ -379,8 +379,9 @@ def _add_package(needs: Requirements, package: Path, *, is_editable: bool) -> No
 
 def _add_sources(needs: Requirements, settings: dict[str, Any], base: Path) -> None:
     options = settings.get("tool", {}).get("uv", {})
-    for sources in options.get("sources", {}).values():
-        for source in sources if isinstance(sources, list) else [sources]:
+    for declared in options.get("sources", {}).values():
+        sources = declared if isinstance(declared, list) else [declared]
+        for source in sources:
             if source.get("editable"):
                 _add_package(needs, base / source.get("path", "."), is_editable=True)
             elif "path" in source:

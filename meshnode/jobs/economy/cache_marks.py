@@ -97,8 +97,10 @@ class CacheMarks:
         shared = [(one, entry) for one in prompt.prefixes if (entry := self._live(one, now))]
         cached = [one for one, entry in shared if now - entry.cached_at < self._lifetime_s][-1:]
         is_continued = any(entry.was_whole for _, entry in shared)
-        wanted = prompt.prefixes[-1:] * is_continued + [one for one, _ in shared[-1:]]
-        wanted += prompt.prefixes[:1] * (prompt.has_moved_instructions and not self.is_claude)  # so all prompts match
+        wanted = prompt.prefixes[-1:] if is_continued else []
+        wanted += [one for one, _ in shared[-1:]]
+        if prompt.has_moved_instructions and not self.is_claude:
+            wanted += prompt.prefixes[:1]  # so all prompts match
         cached_bytes = cached[0].size_bytes if cached else 0
         new = {one for one in wanted if one.size_bytes > cached_bytes and (self._credit >= 0 or not self.is_claude)}
         for one in prompt.prefixes:
@@ -119,7 +121,8 @@ class CacheMarks:
         if new:
             plan.debit = WRITE_SURCHARGE * (plan.marks[-1].size_bytes - cached_bytes) / BYTES_PER_TOKEN
             self._credit -= plan.debit
-        self._unread *= not is_continued
+        if is_continued:
+            self._unread = 0
         plan.expects_read, plan.skips_end = bool(cached), self._unread >= UNREAD_AFTER
         return plan
 
@@ -143,11 +146,13 @@ class CacheMarks:
         self._credit += plan.debit + min(gain, max(0.0, MAX_CREDIT_PROMPTS * usage.prompt - self._credit))
         if self.is_claude and plan.expects_read:
             self._is_doubtful = bool(written and not usage.cached)
-            for entry in plan.entries if self._is_doubtful else ():
-                entry.cached_at = -math.inf  # the cache has missed, so the next mark counts as a new write
+            if self._is_doubtful:
+                for entry in plan.entries:
+                    entry.cached_at = -math.inf  # the cache has missed, so the next mark counts as a new write
         elif not self.is_claude and plan.end is not None and usage.prompt >= GPT_MIN_TOKENS:
             plan.end.whole_tokens = usage.prompt
-            self._unread += bool(written)
+            if written:
+                self._unread += 1
 
     def _live(self, prefix: Prefix, now: float) -> _Entry | None:
         entry = self._entries.get(prefix.key)

@@ -194,7 +194,8 @@ class Economy:
             return
         receipt, usd, details = self._receipt, usage.money / NANO, usage.details or UsageDetails()
         receipt.responses += 1
-        receipt.flex_responses += details.tier == "flex"
+        if details.tier == "flex":
+            receipt.flex_responses += 1
         receipt.input_tokens += usage.prompt
         receipt.cached_tokens += usage.cached
         usual = abandoned = None
@@ -205,7 +206,8 @@ class Economy:
             tier = "" if changes.is_flex else details.tier
             price, listed = changes.route.price.of, changes.route.price.of(usage) or 1
             usual = price(replace(usage, cached=cached, details=UsageDetails(written, tier=tier))) / listed
-            abandoned = changes.is_abandoned * price(replace(usage, details=replace(details, tier="flex"))) / listed
+            if changes.is_abandoned:
+                abandoned = price(replace(usage, details=replace(details, tier="flex"))) / listed
         receipt.usd += usd * (1 + (abandoned or 0.0))
         receipt.usual_usd += usd * (usual or 1.0)
 

@@ -166,7 +166,9 @@ class VendorProxy:
 
 def _refuse(client: Stream, status: HTTPStatus, reason: str) -> None:
     body = f"meshnode: {reason}\n".encode()
-    challenge = 'proxy-authenticate: Basic realm="meshnode"\r\n' * (status == HTTPStatus.PROXY_AUTHENTICATION_REQUIRED)
+    challenge = ""
+    if status == HTTPStatus.PROXY_AUTHENTICATION_REQUIRED:
+        challenge = 'proxy-authenticate: Basic realm="meshnode"\r\n'
     head = f"HTTP/1.1 {status.value} {status.phrase}\r\n{challenge}content-length: {len(body)}\r\nconnection: close"
     if not client.writer.is_closing():
         client.writer.write(f"{head}\r\n\r\n".encode() + body)

@@ -50,7 +50,10 @@ async def _through(proxy: SplitResult, settings: ClientSettings, host: str, port
     tls = await asyncio.to_thread(settings.tls_context) if proxy.scheme == "https" else None
     stream = Stream(*await asyncio.open_connection(proxy.hostname, proxy.port or _PROXY_PORTS[proxy.scheme], ssl=tls))
     try:
-        await (_request_socks if proxy.scheme.startswith("socks") else _request_http)(stream, proxy, host, port)
+        if proxy.scheme.startswith("socks"):
+            await _request_socks(stream, proxy, host, port)
+        else:
+            await _request_http(stream, proxy, host, port)
     except BaseException:
         stream.writer.close()
         raise
@@ -92,7 +95,10 @@ async def relay(client: Stream, server: Stream) -> None:
         await _copy(client.reader, server.writer)
         with suppress(OSError, RuntimeError):  # uvloop's error for a closed transport
             is_half_closed = server.writer.can_write_eof() and not client.writer.is_closing()
-            server.writer.write_eof() if is_half_closed else server.writer.close()
+            if is_half_closed:
+                server.writer.write_eof()
+            else:
+                server.writer.close()
 
     uploading = asyncio.create_task(upload())
     try:

@@ -62,7 +62,8 @@ def _covers(exception: str, host: str) -> bool:
 def _certificates_in(path: str) -> bytes:
     """Return the certificates in a file, or in a folder of hashed names, without any keys among them."""
     found: list[bytes] = []
-    for file in Path(path).glob("*.[0-9]") if os.path.isdir(path) else [Path(path)]:
+    files = Path(path).glob("*.[0-9]") if os.path.isdir(path) else [Path(path)]
+    for file in files:
         with suppress(OSError):
             found += _CERTIFICATE.findall(file.read_bytes())
     return b"".join(one + b"\n" for one in found)

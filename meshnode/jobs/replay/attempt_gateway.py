@@ -84,9 +84,10 @@ class AttemptGateway:
         self._may_skip = bool(attempt.checkpoint_at)
         self._codec = RowCodec(attempt.secrets, mesh.me.name)
         self._shell = attempt.shell
-        for name, value in attempt.shell.variables.items() if attempt.shell else ():
-            for secret in secrets_of({name: value}):
-                self._codec.add_secret(name, secret)
+        if attempt.shell:
+            for name, value in attempt.shell.variables.items():
+                for secret in secrets_of({name: value}):
+                    self._codec.add_secret(name, secret)
         for number, secret in enumerate(sorted(attempt.argument_secrets, key=len, reverse=True), 1):
             self._codec.add_unless_hidden(f"ARGUMENT_{number}", secret)
         self._origin = Origin(run=attempt.run_id)
@@ -212,7 +213,8 @@ class AttemptGateway:
             await _hold()
         if recorded is not None:
             self._sender.note_success(call)
-            self.counts.replayed += call.form not in UNMETERED
+            if call.form not in UNMETERED:
+                self.counts.replayed += 1
             return recorded
         try:
             self._writer.check()
@@ -267,7 +269,8 @@ class AttemptGateway:
         is_complete = self.has_succeeded and not flight.is_abandoned
         if is_complete or not self._interruption.is_stopping.is_set():
             self._flights[flight].cancel()
-            self.counts.succeeded += flight.was_read
+            if flight.was_read:
+                self.counts.succeeded += 1
 
     async def _watch_budgets(self) -> None:
         while self._flights:
@@ -348,7 +351,8 @@ class AttemptGateway:
         self.counts.first_error = self.counts.first_error or readable(self.hide(hide_in_text(str(error))))[:400]
 
     def _count_new_response(self, call: Call, response: Answer | None) -> None:
-        self.counts.succeeded += call.form not in UNMETERED
+        if call.form not in UNMETERED:
+            self.counts.succeeded += 1
         if response is not None and response.usage is not None:
             self.counts.usd += (response.usage.money or 0) / NANO
         self._sender.note_success(call)

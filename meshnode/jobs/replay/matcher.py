@@ -99,7 +99,8 @@ class Matcher:
             if is_masked:
                 body = recording.response.with_values(recording.values, key.values, key.call.body)
             if not recording.is_usable:
-                report.recorded -= is_counted
+                if is_counted:
+                    report.recorded -= 1
             elif is_counted and self._may_be_in_checkpoint(key, row):
                 pass  # it stays unused, so its replacement counts as possibly paid again
             elif index < journal.first_new_index and (
@@ -113,7 +114,8 @@ class Matcher:
             else:
                 if is_counted:
                     report.replayed += 1
-                    report.masked += is_masked
+                    if is_masked:
+                        report.masked += 1
                     self.new_in_a_row = 0
                 if index < journal.first_new_index:
                     await self._replaced.check(recording.fingerprints)

@@ -126,7 +126,11 @@ class OwnValues:
         if b"0000-00-00" in shape or b"0 00:00:00" in shape or b"0" * 10 in shape:  # much faster than a pattern
             for hint in _TIME_HINT.finditer(shape):
                 is_ctime = hint[0].startswith(b"0 ")
-                if found := _TIMES.match(body, max(0, hint.start() - 9 * is_ctime)):
+                start = hint.start()
+                if is_ctime:
+                    start = max(0, start - 9)  # its hint begins at the last digit of the day
+                found = _TIMES.match(body, start)
+                if found:
                     yield _Span(*found.span(), self._kind_of(found))
         for known in self._shapes:
             for start, end in _occurrences(known, shape):
@@ -144,14 +148,22 @@ class OwnValues:
             elif ctime:
                 kind, span_s, moment = "ctime", 1, datetime(*time.strptime(ctime[:19] + ctime[-5:])[:6])
             else:
-                kind, span_s = ("day", 86_400) if not clock else ("minute", 60) if len(clock) == 5 else ("second", 1)
+                kind, span_s = _precision_of(clock)
                 moment = datetime.fromisoformat(f"{day}T{clock[:8] or '00:00'}{zone}")
             at, now = moment.replace(tzinfo=moment.tzinfo or UTC).timestamp(), time.time()
-            if any(
-                self._began_at - span_s < at - offset_s <= now for offset_s in ({0} if moment.tzinfo else self._zones)
-            ):
+            offsets_s = {0} if moment.tzinfo else self._zones
+            if any(self._began_at - span_s < at - offset_s <= now for offset_s in offsets_s):
                 return f"time {kind}"
         return None
+
+
+def _precision_of(clock: str) -> tuple[str, int]:
+    """Return the smallest unit of an ISO 8601 time with this time of day, and the unit's length in seconds."""
+    if not clock:
+        return "day", 86_400
+    if len(clock) == 5:
+        return "minute", 60
+    return "second", 1
 
 
 def common_length(one: Sequence[object], other: Sequence[object]) -> int:

@@ -77,11 +77,14 @@ class RecordedResponse:
                 is_edited, text = True, pattern.sub("\0", text)
             if not _is_bookkeeping(path.rpartition("/")[2]) and any(map(text.lower().__contains__, remnants)):
                 return None
-        body, done, pieces = self.body, 0, list[bytes]()
-        for (start, end), payload in payloads.items() if is_edited else ():
-            pieces += body[done:start], json.dumps(payload, separators=(",", ":")).encode()
+        if not is_edited:
+            return self.body
+        done = 0
+        pieces: list[bytes] = []
+        for (start, end), payload in payloads.items():
+            pieces += self.body[done:start], json.dumps(payload, separators=(",", ":")).encode()
             done = end
-        return b"".join([*pieces, body[done:]])
+        return b"".join([*pieces, self.body[done:]])
 
     def _payloads(self) -> Iterator[tuple[tuple[int, int], Any]]:
         """Yield the position and value of each JSON document in the body."""
@@ -153,7 +156,8 @@ def _strings_by_path(payloads: list[Any]) -> dict[str, list[_Field]]:
 
     def visit(container: Any, path: str) -> None:
         is_object = isinstance(container, dict)
-        for key, item in container.items() if is_object else enumerate(container):
+        entries = container.items() if is_object else enumerate(container)
+        for key, item in entries:
             if isinstance(item, str | dict | list):
                 inner = f"{path}{container.get('index', '')}/{key}" if is_object else path
                 if isinstance(item, str):

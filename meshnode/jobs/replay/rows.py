@@ -203,7 +203,8 @@ def _has_placeholder(prediction: Mapping[str, Any]) -> bool:
 def _output_of(body: bytes, is_stream: bool) -> str:
     """Return a response's generated text and tool arguments, for reading and searching."""
     parts: list[str] = []
-    for data in read_data([body]) if is_stream else [body]:
+    documents = read_data([body]) if is_stream else [body]
+    for data in documents:
         with suppress(msgspec.DecodeError, ValueError, RecursionError):
             payload = msgspec.json.decode(data, type=dict[str, Any])
             if not str(payload.get("type")).endswith(".done"):  # these events repeat the deltas

@@ -117,7 +117,8 @@ class Sender:
                 return outcome, None
             outcome, error, remedy = self._judge(call, outcome)
             self._failed_run = call.origin.run
-            failures_alone += remedy is Remedy.PROBE and is_server_well
+            if remedy is Remedy.PROBE and is_server_well:
+                failures_alone += 1
             if remedy is Remedy.STOP:
                 self._interruption.report(error, call.model)
                 break

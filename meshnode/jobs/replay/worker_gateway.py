@@ -132,7 +132,9 @@ class WorkerGateway:
                 forwarding.cancel()
 
     async def _forward(self, raw: bytes, headers: dict[bytes, bytes], writer: asyncio.StreamWriter) -> None:
-        added = b"\r\nconnection: close" + b"\r\ncache-control: no-cache" * (self._run_id in uncached_runs)
+        added = b"\r\nconnection: close"
+        if self._run_id in uncached_runs:
+            added += b"\r\ncache-control: no-cache"
         run = headers.get(RUN_HEADER.encode())
         if run is None and len(set(self._tasks)) == 1:  # a plain client does not name its run
             run = self._tasks[0].encode()

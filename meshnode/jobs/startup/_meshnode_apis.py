@@ -95,7 +95,9 @@ def recognize(url: str, path: str, body: bytes) -> ModelRequest | None:
         fields = json.loads(body)
     except (ValueError, RecursionError):
         return None
-    for api in _APIS if isinstance(fields, dict) else ():
+    if not isinstance(fields, dict):
+        return None
+    for api in _APIS:
         found = api.path.search(path)
         if found is None or (api.inputs and not any(name in fields for name in api.inputs)):
             continue

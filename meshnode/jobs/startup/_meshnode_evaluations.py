@@ -87,7 +87,9 @@ def _is_optimizing() -> bool:
     """Whether this thread or the main one is in an optimizer, which may discard the program that it evaluates."""
     base = getattr(sys.modules.get("dspy.teleprompt"), "Teleprompter", ())
     for frame in (sys._getframe(), _main_frame()):
-        for one, _ in traceback.walk_stack(frame) if frame else ():
+        if frame is None:
+            continue
+        for one, _ in traceback.walk_stack(frame):
             if str(one.f_globals.get("__name__")).startswith(("dspy.teleprompt.", "gepa.")):
                 return True
             if one.f_code.co_name == "compile" and isinstance(one.f_locals.get("self"), base):

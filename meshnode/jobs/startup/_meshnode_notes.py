@@ -69,8 +69,13 @@ def _urandom(urandom: Callable[[int], bytes], size: int) -> bytes:
 def _strftime(strftime: Callable[..., str], layout: str, *moment: Any) -> str:
     """Note the current time in any layout. `datetime` formats through this function too."""
     text = strftime(layout, *moment)
-    fields = 5 if _MINUTE.search(layout) else 3 if _DAY.search(layout) else 0
-    if fields and 5 <= len(text) <= 200 and (zone := _zone_of(tuple(moment[0]) if moment else None, fields)):
+    if _MINUTE.search(layout):
+        fields = 5
+    elif _DAY.search(layout):
+        fields = 3
+    else:
+        return text
+    if 5 <= len(text) <= 200 and (zone := _zone_of(tuple(moment[0]) if moment else None, fields)):
         _note_time(text, f"{re.sub(r'[0-9]{6}', '', layout)} {zone}")  # `datetime` has filled in the microseconds
     return text
 
