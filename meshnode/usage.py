@@ -59,7 +59,10 @@ class Use(msgspec.Struct, array_like=True):
         self.priced += record.priced
         self.money += record.money
         self.failing = record.failing if record.answered else self.failing + record.failing
-        self.error = record.error if record.failing else "" if record.answered else self.error
+        if record.failing:
+            self.error = record.error
+        elif record.answered:
+            self.error = ""
         if record.judge is not None:
             self.judge = self.judge or Use(self.model)
             self.judge.add(record.judge)

@@ -102,20 +102,21 @@ def as_events(form: Form, body: bytes) -> bytes:
         answer = msgspec.json.decode(body, type=dict[str, Any])
         if form == "completions":  # its chunks have the shape of a complete response
             return data_event(msgspec.json.encode(answer)) + DONE_EVENT
-        choices = [
-            {
-                "index": choice.get("index", at),
-                "delta": _delta(choice["message"]),
-                "finish_reason": choice["finish_reason"],
-            }
-            for at, choice in enumerate(answer["choices"] if form == "chat" else ())
-        ]
+        choices = _as_deltas(answer["choices"]) if form == "chat" else []
     except (*UNDECODABLE, AttributeError, KeyError, TypeError):
         raise RemoteError("the model server's response is not a valid chat completion", code="bad_answer") from None
     if not choices:
         raise RemoteError("this model server does not stream; retry without `stream`", code="bad_answer")
     chunk = {**answer, "object": "chat.completion.chunk", "choices": choices}
     return data_event(msgspec.json.encode(chunk)) + DONE_EVENT
+
+
+def _as_deltas(choices: Any) -> list[dict[str, Any]]:
+    """Convert the choices of a chat completion to those of a stream's chunk."""
+    return [
+        {"index": choice.get("index", at), "delta": _delta(choice["message"]), "finish_reason": choice["finish_reason"]}
+        for at, choice in enumerate(choices)
+    ]
 
 
 def _delta(message: dict[str, Any]) -> dict[str, Any]:

@@ -129,7 +129,10 @@ class DirectRequests:
             return await self._next_send(task, state)
 
         try:
-            await abandoned_runs.guard(origin.mark, wait) if origin.mark and not state.was_sent else await wait()
+            if origin.mark and not state.was_sent:
+                await abandoned_runs.guard(origin.mark, wait)
+            else:
+                await wait()
         except BaseException:
             if admitted.done():
                 admitted.result()[1].set_result(Settlement())

@@ -70,8 +70,9 @@ class Connections:
         opening = [one for one in self._open if isinstance(one, _Opening)]
         # A plain connection opens within a few iterations. If it were cancelled, uvloop could still start its request,
         # and would then close it without telling the protocol.
-        for connection in opening if self._is_tls else ():
-            connection.abort()
+        if self._is_tls:
+            for connection in opening:
+                connection.abort()
         if opening:
             await asyncio.wait([one.task for one in opening])
 

@@ -182,7 +182,8 @@ class LmCache:
         try:
             found = await self._mesh.request(peer, CacheGet(key), timeout_s=self._timeout_s)
         except (MeshError, TimeoutError) as error:
-            self._counts["late"] += isinstance(error, TimeoutError)
+            if isinstance(error, TimeoutError):
+                self._counts["late"] += 1
             self._pause(peer)
             return None
         if len(found.value) > ENTRY_BYTES:
@@ -215,5 +216,6 @@ class LmCache:
     def _handle_put(self, message: CachePut, _caller: Caller) -> Any:
         assert self.store is not None
         stored = self.store.put(message.key, message.value, message.took_s)
-        self._counts["refused"] += not stored
+        if not stored:
+            self._counts["refused"] += 1
         return CachePutResult(stored)

@@ -63,9 +63,11 @@ class LostModels:
 
     def serving(self, model: str) -> dict[str, LastHost]:
         """Return the lost models that would serve a name. A node that is back without one ends its outage."""
+        if not self.hosts:
+            return {}
         found = {}
         wildcards = (vendor.wildcard for vendor in vendors_for(model) if vendor.serves(model, None))
-        for offered in (model, *wildcards) if self.hosts else ():
+        for offered in (model, *wildcards):
             if (host := self.hosts.get(offered)) is None:
                 continue
             is_back = not host.is_draining and host.name in self._names().values()

@@ -170,7 +170,8 @@ class RemoteEndpoint:
             return False
 
     def _timeout_s(self, call: Call) -> float:
-        return call.timeout_s or self.advertised.timeout_s + QUEUE_TIMEOUT_S + FLEX_QUEUE_S * (call.tier == "flex")
+        flex_queue_s = FLEX_QUEUE_S if call.tier == "flex" else 0.0
+        return call.timeout_s or self.advertised.timeout_s + QUEUE_TIMEOUT_S + flex_queue_s
 
     async def _whole(self, call: Call) -> Answer:
         part = await self._mesh.request(self.node_id, ModelRequest(call), timeout_s=self._timeout_s(call))

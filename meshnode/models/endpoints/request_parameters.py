@@ -73,7 +73,9 @@ class _Body:
     def get(self, name: str) -> Any:
         field, *inner = self._place(name)
         value = self._decoded(field)
-        return (value.get(inner[0]) if isinstance(value, dict) else None) if inner else value
+        if not inner:
+            return value
+        return value.get(inner[0]) if isinstance(value, dict) else None
 
     def set(self, name: str, value: Any) -> None:
         """Set a parameter, or remove it if the value is None."""

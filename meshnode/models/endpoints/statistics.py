@@ -81,9 +81,10 @@ class EndpointStatistics:
         self.in_flight -= 1
         if not self.in_flight and self._idle is not None and not self._idle.done():
             self._idle.set_result(None)
-        if succeeded is not None:
-            self.answered += succeeded
-            self.failed += not succeeded
+        if succeeded:
+            self.answered += 1
+        elif succeeded is not None:
+            self.failed += 1
         if usage is not None and usage.completion > 1 and (took_s := monotonic() - started_at) > 0:
             before = self.tokens_s if started_at < self._tokens_at + _STALE_S else 0.0
             self.tokens_s, self._tokens_at = smoothed(before, usage.completion / took_s), started_at + took_s

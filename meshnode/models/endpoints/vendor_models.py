@@ -40,7 +40,9 @@ class OpenModel(Request[list[Offer]], array_like=True, frozen=True):
 
 def vendor_settings(model: str, configured: Mapping[str, ModelSettings]) -> ModelSettings | None:
     """Return the settings of the wildcard among `configured` that serves a model."""
-    for vendor in vendors_for(model) if is_model_name(model) else ():
+    if not is_model_name(model):
+        return None
+    for vendor in vendors_for(model):
         if (settings := configured.get(vendor.wildcard)) is not None and vendor.serves(model, settings.base):
             return replace(settings, model=model.partition("/")[2]) if vendor.compatible_base else settings
     return None

@@ -40,11 +40,13 @@ def is_cut_short(sent: RequestProfile, payloads: list[dict[str, Any]], usage: Us
 
 
 def _reasons(value: Any, depth: int = 0) -> Iterator[str]:
-    for holder in value if isinstance(value, list) else [value]:
+    holders = value if isinstance(value, list) else [value]
+    for holder in holders:
         if not isinstance(holder, dict):
             continue
         reason = next((holder[name] for name in _REASONS if name in holder), None)
         if isinstance(reason, str):
             yield reason
-        for name in holder.keys() & _HOLDERS if depth < _MAX_DEPTH else ():
-            yield from _reasons(holder[name], depth + 1)
+        if depth < _MAX_DEPTH:
+            for name in holder.keys() & _HOLDERS:
+                yield from _reasons(holder[name], depth + 1)

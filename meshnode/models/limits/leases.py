@@ -105,7 +105,8 @@ class QuotaLease:
 
     def use(self, amount: int, *, is_typical: bool = True) -> None:
         """Consume quota and repay debt. is_typical: count the amount as demand when sizing the next lease."""
-        self.used += amount * is_typical
+        if is_typical:
+            self.used += amount
         amount += self.owed
         self.owed = 0
         self._total -= amount

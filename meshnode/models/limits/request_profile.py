@@ -148,7 +148,12 @@ def profile_of(call: Call) -> RequestProfile:
     except (InvalidInput, *UNDECODABLE):
         return RequestProfile(len(body), has_hidden_input=True)
     most = _max_output(call.form, fields)
-    profile.max_output = 0 if call.form in INPUT_ONLY else min(most, 1 << 24) if most > 0 else None
+    if call.form in INPUT_ONLY:
+        profile.max_output = 0
+    elif most > 0:
+        profile.max_output = min(most, 1 << 24)
+    else:
+        profile.max_output = None
     if fields.n or fields.best_of or fields.gemini:
         candidates = (fields.gemini and fields.gemini.candidate_count) or 1
         profile.choices = min(max(1, fields.n or 1, fields.best_of or 1, candidates), 1 << 10)
@@ -206,7 +211,8 @@ def _count_parts(profile: RequestProfile, pending: list[Any], media_fields: tupl
                 if name not in media_fields or not isinstance(value, dict | list):
                     pending.append(value)
                     continue
-                for one in value if isinstance(value, list) else [value]:
+                media = value if isinstance(value, list) else [value]
+                for one in media:
                     mime_type = (one.get("mimeType") or one.get("mime_type")) if isinstance(one, dict) else None
                     _count_media(profile, one, is_image=str(mime_type or name).startswith("image"))
 

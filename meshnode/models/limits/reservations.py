@@ -52,7 +52,9 @@ class Reservations:
         """Classify a request."""
         if profile.has_hidden_input or self._estimator.history(profile) is None:
             return "hidden input"
-        return "media" if profile.media_tokens else "output" if profile.max_output is None else "none"
+        if profile.media_tokens:
+            return "media"
+        return "output" if profile.max_output is None else "none"
 
     def estimate(self, profile: RequestProfile) -> int:
         """Return the highest cost that the request itself indicates."""
@@ -123,7 +125,8 @@ class Reservations:
 
     def _prompt(self, profile: RequestProfile) -> int:
         text = profile.text_tokens or profile.text_bytes  # a token is at least a byte
-        text += profile.has_tools * _TOOL_PROMPT_TOKENS
+        if profile.has_tools:
+            text += _TOOL_PROMPT_TOKENS
         if not (profile.media_tokens or profile.previous_response):
             return text
         return text + 2 * self._estimator.media(profile) + (self._estimator.history(profile) or 0)

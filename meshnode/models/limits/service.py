@@ -143,7 +143,8 @@ class LimitService:
         for other in period.purses.values():
             if other is not lease and other.heard_ms >= log_ms - SILENT_MS:
                 left += other.held - other.spent
-                nodes += other.held > other.spent or (not other.held and other.heard_ms >= log_ms - INTEREST_MS)
+                if other.held > other.spent or (not other.held and other.heard_ms >= log_ms - INTEREST_MS):
+                    nodes += 1
         running = 0 if self._shares is None else self._shares.running(account)
         return Room(account, left, free, own.reserved, running, nodes)
 
@@ -345,7 +346,8 @@ class LimitService:
         """
         found: Counter[str] = Counter()
         reason, scope, is_reported = "", "", False
-        for charge in () if self._shares is None else self._shares.waiting:
+        queued = () if self._shares is None else self._shares.waiting
+        for charge in queued:
             if charge.lacks is not None:
                 (scope, kind), reason = charge.lacks, self._wait_reason(charge)
                 is_reported = not only_budgets
@@ -501,9 +503,10 @@ class LimitService:
         except MeshError as error:
             log.warning("could not lease rate limit or budget quota", error=str(error))
             self._failing_since_s = min(self._failing_since_s, began_s)
-            for future in self._futures.values() if self._is_without_quorum() else ():
-                if not future.done():
-                    future.set_exception(self._no_leader())
+            if self._is_without_quorum():
+                for future in self._futures.values():
+                    if not future.done():
+                        future.set_exception(self._no_leader())
             return None
         self._failing_since_s = math.inf
         assert isinstance(answer, Taken), "the ledger must return Taken for Take"

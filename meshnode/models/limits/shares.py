@@ -449,7 +449,8 @@ class Shares:
                 yield Want(account, kind, max(1, min(wants, amounts[0] - left)) if amounts else 1, wants)
         if rules.parallel:
             wants = share.running if is_idle else share.running + max(1, len(waiting), share.running // 2)
-            yield Want(account, "parallel", share.running + (first is not None), wants, share.running)
+            need = share.running if first is None else share.running + 1
+            yield Want(account, "parallel", need, wants, share.running)
         if rules.money and (budget := share.budget) is not None:
             covered = budget.spent + budget.reserved
             need = covered + (first.money if first is not None else 0)
@@ -471,10 +472,12 @@ class Shares:
     def _token_demand(self, now_s: float, rules: Rules, waiting: list[Charge]) -> list[int]:
         """Return the token counts to lease for. A large charge is leased alone, once it has its slots and budget."""
         amounts = [charge.tokens for charge in takewhile(lambda charge: not charge.is_large(rules), waiting)]
-        for charge in () if amounts else waiting:
+        if amounts:
+            return amounts
+        for charge in waiting:
             if charge.lacks is not None and self._lacks_only_quota(now_s, charge):
                 return [charge.tokens]
-        return amounts
+        return []
 
     def _lacks_only_quota(self, now_s: float, charge: Charge) -> bool:
         for account in charge.accounts:

@@ -152,7 +152,8 @@ def _record_interrupted(database: sqlite3.Connection, held: Mapping[tuple[str, i
 
     by_scope = {scope: [account for account in newest if account.startswith(f"{scope} ")] for scope in SCOPES}
     charged = list(filter(unrecorded, next(filter(None, by_scope.values()), [])))
-    for run in by_scope["run"] if len(charged) == 1 else ():
-        record(*charged, run)
+    if len(charged) == 1:
+        for run in by_scope["run"]:
+            record(*charged, run)
     for account in charged:
         record(account)

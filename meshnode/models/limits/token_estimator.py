@@ -18,6 +18,8 @@ _LEAST_GENEROUS_TOKENS = 512
 _TOKENS_PER_S = 200  # faster than the vendors' large models write
 _MAX_BYTES_PER_TOKEN = 5  # English prose has a little over 4
 _SHORT_BYTES = 4096  # in shorter requests, the chat template distorts the tokens per byte
+_SHORT = "short"
+_LONG = "long"
 _CACHE_S, _LONG_CACHE_S = 300.0, 3600.0
 _MAX_REMEMBERED = 4096
 #: Vendors whose rate limits count actual output tokens rather than max_tokens.
@@ -43,7 +45,7 @@ class TokenEstimator:
         self.generous_output: int | None = None  # far above recent outputs, per choice; None before the first one
         self._counts_max_output = api not in _COUNTS_ACTUAL_OUTPUT
         self._counts_cache_reads = api != "anthropic"
-        self._tokens_per_byte = [0.3, 0.3]  # of short and long requests
+        self._tokens_per_byte = {_SHORT: 0.3, _LONG: 0.3}
         self._media_factor = 1.0
         self._output_tokens = 250.0
         self._responses: dict[str, int] = {}  # context length by response id
@@ -116,7 +118,8 @@ class TokenEstimator:
             factor = (usage.prompt - self._text(profile)) / profile.media_tokens
             self._media_factor = max(factor, (factor + self._media_factor) / 2, 0.05)
         else:
-            size, ratio = profile.text_bytes > _SHORT_BYTES, usage.prompt / (profile.text_bytes or 1)
+            size = _LONG if profile.text_bytes > _SHORT_BYTES else _SHORT
+            ratio = usage.prompt / (profile.text_bytes or 1)
             is_cached = usage.cached * 2 > usage.prompt  # an overestimate would dwarf the uncached remainder
             self._tokens_per_byte[size] = min(1.0, max(ratio, 0 if is_cached else self._tokens_per_byte[size] * DECAY))
 
@@ -126,7 +129,8 @@ class TokenEstimator:
             _remember(self._responses, usage.details.response_id, usage.prompt + usage.completion)
 
     def _text(self, profile: RequestProfile) -> int:
-        return math.ceil(profile.text_bytes * self._tokens_per_byte[profile.text_bytes > _SHORT_BYTES])
+        size = _LONG if profile.text_bytes > _SHORT_BYTES else _SHORT
+        return math.ceil(profile.text_bytes * self._tokens_per_byte[size])
 
 
 def _remember(recent: dict[K, V], key: K, value: V) -> None:

@@ -99,7 +99,9 @@ class AttemptLimit:
             message = summarize_error(status, body) if isinstance(failure, Answer) else str(failure)
             body = encode({"error": {"message": message, "type": "server_error"}})
         before = self._failed.pop(key, None)
-        suspicions = (before.suspicions if before else 0) + is_suspect
+        suspicions = before.suspicions if before else 0
+        if is_suspect:
+            suspicions += 1
         self._failed[key] = _History(status, body, asyncio.get_running_loop().time(), suspicions)
         if len(self._failed) > MAX_REQUESTS:
             self._failed.popitem(last=False)

@@ -103,9 +103,10 @@ async def request_with_retry(
             return spent[-1].give_up(loop.time() - began)
         if not waiting and excluded:
             return excluded[0].result()
-        for one in () if reached else excluded:  # an endpoint that is down would probably reject it too
-            if one.verdict is Verdict.UNSUPPORTED and not may_be_stored_elsewhere(call, one.outcome):
-                return one.result()
+        if not reached:
+            for one in excluded:  # an endpoint that is down would probably reject it too
+                if one.verdict is Verdict.UNSUPPORTED and not may_be_stored_elsewhere(call, one.outcome):
+                    return one.result()
         outage_ends = None if reached else outage_ends or loop.time() + policy.outage_s
         wait_s = min(filter(None, (one.retry_after_s for one in waiting)), default=None)
         pause_s = _pause_s(policy, rounds) if wait_s is None else wait_s + chance.uniform(0, 0.1) * (wait_s + 0.1)

@@ -59,7 +59,8 @@ class LiteLLM:
 
     async def _send(self, call: Call) -> UpstreamResponse:
         mark_reached(a_model=False)
-        timeout_s = self._timeout_s + FLEX_QUEUE_S * (call.tier == "flex")
+        flex_queue_s = FLEX_QUEUE_S if call.tier == "flex" else 0.0
+        timeout_s = self._timeout_s + flex_queue_s
         arguments = _arguments(call) | self._options | {"timeout": timeout_s}
         if not call.tier:  # LiteLLM rejects the field for vendors without tiers
             arguments.pop("service_tier", None)

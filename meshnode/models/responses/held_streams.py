@@ -54,7 +54,8 @@ class StreamEnd:
         """Return the part of the stream that may be passed on now."""
         status = self._status
         passed: list[bytes] = []
-        for piece in self._parser.feed(chunk) if self._has_events else [chunk]:
+        pieces = self._parser.feed(chunk) if self._has_events else [chunk]
+        for piece in pieces:
             if self._has_events:
                 status.update(piece)
             self._held.append(piece)

@@ -144,13 +144,15 @@ def _objects(data: bytes) -> list[dict[str, Any]]:
         value = msgspec.json.decode(data)
     except UNDECODABLE:
         return []
-    return [one for one in (value if isinstance(value, list) else [value]) if isinstance(one, dict)]
+    items = value if isinstance(value, list) else [value]
+    return [one for one in items if isinstance(one, dict)]
 
 
 def _holders(payload: dict[str, Any], depth: int = 0) -> Iterator[dict[str, Any]]:
-    for name in _HOLDERS if depth < _MAX_DEPTH else ():
-        if isinstance(inner := payload.get(name), dict):
-            yield from _holders(inner, depth + 1)
+    if depth < _MAX_DEPTH:
+        for name in _HOLDERS:
+            if isinstance(inner := payload.get(name), dict):
+                yield from _holders(inner, depth + 1)
     yield payload
 
 

@@ -121,7 +121,9 @@ def _usage(counters: dict[str, Any], payload: _Payload) -> Usage | None:
         us_only=counters.get("inference_geo") == "us",
     )
     for side, counts in (("input", inputs), ("output", outputs)):
-        for modality in _MODALITIES if counts else ():
+        if not counts:
+            continue
+        for modality in _MODALITIES:
             if tokens := count_of(counts, f"{modality}_tokens"):
                 details.media[f"{side}_{modality}"] = tokens
     if isinstance(cost := counters.get("cost"), int | float) and 0 < cost < 1e6 and not counters.get("is_byok"):

@@ -127,13 +127,16 @@ def quota_violations(error: Mapping[str, Any]) -> Iterator[dict[str, Any]]:
     """Yield the quotas that a Gemini error reports as exceeded."""
     for detail in details_of(error):
         found = detail.get("violations")
-        yield from (one for one in (found if isinstance(found, list) else ()) if isinstance(one, dict))
+        if isinstance(found, list):
+            yield from (one for one in found if isinstance(one, dict))
 
 
 def details_of(error: Mapping[str, Any]) -> Iterator[dict[str, Any]]:
     """Return the entries of a Gemini error's `details`."""
     details = error.get("details")
-    return (one for one in (details if isinstance(details, list) else ()) if isinstance(one, dict))
+    if not isinstance(details, list):
+        return iter(())
+    return (one for one in details if isinstance(one, dict))
 
 
 def error_of(body: bytes) -> dict[str, Any]:

@@ -101,7 +101,8 @@ class Advertiser:
     def on_member_joined(self, is_legacy: bool) -> None:
         """Handle a new or returning member. One of an earlier release may not fetch our offers."""
         if is_legacy and self.advertised:
-            self._schedule("legacy_joined", chance.random() * self._refresh_interval_s() * self._is_large)
+            delay_s = chance.random() * self._refresh_interval_s()
+            self._schedule("legacy_joined", delay_s if self._is_large else 0.0)
         self.changed()
 
     def leave(self) -> None:

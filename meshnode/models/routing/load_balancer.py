@@ -76,7 +76,11 @@ class ModelLoadBalancer:
     async def find_holder(self, call: Call) -> str | None:
         """Return the id of the node that stores the response a request refers to, if known and there is a choice."""
         local, remote = self._local(call.model), self._remote(call.model)
-        if len(remote) + (local is not None) < 2 or (reference := reference_of(call)) is None:
+        endpoint_count = len(remote) if local is None else len(remote) + 1
+        if endpoint_count < 2:
+            return None
+        reference = reference_of(call)
+        if reference is None:
             return None
         if local is not None and await local.holds(reference):
             return local.node_id

@@ -64,7 +64,8 @@ class GroupMemberStatistics:
         if succeeded and ((is_old and is_better) or self.best_took_s == math.inf):
             self.took_s, self.usd = at - began, usd  # the averages describe a past incident, or no response yet
             self.failed = 0.0 if is_old else self.failed
-        self.failed += weight * ((not succeeded) - self.failed)
+        failure = 0.0 if succeeded else 1.0
+        self.failed += weight * (failure - self.failed)
         if succeeded:
             self.took_s += weight * (at - began - self.took_s)
             self.usd += weight * (usd - self.usd)
@@ -141,10 +142,11 @@ class ModelGroup:
             if _is_final(call, outcome):
                 return _result(outcome)
         full = {model: one.retry_after_s for model, one in outcomes.items() if isinstance(one, Overloaded)}
-        for model in sorted(full, key=full.__getitem__) if at_once is not call else ():
-            outcome = outcomes[model] = await self._outcome(model, call)
-            if _is_final(call, outcome):
-                return _result(outcome)
+        if at_once is not call:
+            for model in sorted(full, key=full.__getitem__):
+                outcome = outcomes[model] = await self._outcome(model, call)
+                if _is_final(call, outcome):
+                    return _result(outcome)
         # Prefer a failure that the originating node will retry.
         return _result(max(reversed(outcomes.values()), key=lambda one: may_retry_here(one, verdict_of(one, call))))
 

@@ -107,7 +107,11 @@ class PeerOffers:
     def merge(self, node_id: str, offers: Iterable[Offer], *, is_complete: bool = False) -> None:
         """Accept a peer's offers, unless it has departed. is_complete: it has no others."""
         if node_id != self._node_id and node_id not in self._left:
-            self._on_available((self.endpoints.replace if is_complete else self.endpoints.merge)(node_id, offers))
+            if is_complete:
+                available = self.endpoints.replace(node_id, offers)
+            else:
+                available = self.endpoints.merge(node_id, offers)
+            self._on_available(available)
             self._compare(node_id)
 
     async def wait_for(self, model: str) -> None:
@@ -171,7 +175,10 @@ class PeerOffers:
     def _update(self, member: Member, *, is_new: bool) -> None:
         node_id = member.node_id
         self.names[node_id] = member.name
-        (self.legacy.discard if member.offers_digest else self.legacy.add)(node_id)
+        if member.offers_digest:
+            self.legacy.discard(node_id)
+        else:
+            self.legacy.add(node_id)
         if node_id == self._node_id:
             return
         self._members[node_id] = member

@@ -73,7 +73,13 @@ class ServerPool:
             if url != holder and may_be_stored_elsewhere(call, outcome):
                 outcomes.append((0, outcome))
                 continue
-            outcomes.append((3 if verdict is Verdict.INVALID else 1 + verdict.is_transient, outcome))
+            if verdict is Verdict.INVALID:
+                priority = 3
+            elif verdict.is_transient:
+                priority = 2
+            else:
+                priority = 1
+            outcomes.append((priority, outcome))
             if verdict.may_be_billed:
                 failed = [*(one for one in failed if one != url), url]
                 self._failed[hash(call.body)] = failed
@@ -101,7 +107,9 @@ class ServerPool:
     def state(self) -> OfferState:
         """The health of the healthiest server."""
         states = {server.state for server in self.servers}
-        return "ok" if "ok" in states else "busy" if "busy" in states else "failing"
+        if "ok" in states:
+            return "ok"
+        return "busy" if "busy" in states else "failing"
 
     @property
     def is_free(self) -> bool:

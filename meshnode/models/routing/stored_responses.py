@@ -89,7 +89,9 @@ def reference_of(call: Call) -> str | None:
         return None
     if reference := request.previous_response_id or request.conversation:
         return reference if isinstance(reference, str) else reference.id
-    for item in reversed(request.input) if isinstance(request.input, list) else ():
+    if not isinstance(request.input, list):
+        return None
+    for item in reversed(request.input):
         if item.id and item.role is None and item.type in (None, "item_reference", "reasoning"):
             return item.id
     return None

@@ -149,10 +149,10 @@ class UpstreamDirectory:
         for endpoint in self._endpoints_of(model):
             offer = endpoint.offer()
             parts = await self._parts_of(endpoint.node_id, offer)
-            if offer.chooses:
-                for member in parts if with_groups else ():
+            if offer.chooses and with_groups:
+                for member in parts:
                     found |= await self.servers(member, with_groups=False)
-            elif parts:
+            elif parts and not offer.chooses:
                 found.setdefault(model, set()).update(parts)
         return found
 

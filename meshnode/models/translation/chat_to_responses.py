@@ -112,7 +112,9 @@ def _part(part: Mapping[str, Any]) -> dict[str, Any]:
 
 def _stop_sequences(request: Mapping[str, Any]) -> list[str]:
     stop = request.get("stop") or []
-    return [one for one in ([stop] if isinstance(stop, str) else stop) if one]
+    if isinstance(stop, str):
+        return [stop]
+    return [one for one in stop if one]
 
 
 @reading_response()

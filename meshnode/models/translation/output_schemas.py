@@ -19,7 +19,9 @@ def _subschemas(schema: Any) -> Iterator[dict[str, Any]]:
     yield node
     children = [child for name in _MAPS for child in node.get(name, {}).values()]
     children += [child for name in _LISTS for child in node.get(name, ())]
-    for child in [*children, node["items"]] if "items" in node else children:
+    if "items" in node:
+        children.append(node["items"])
+    for child in children:
         yield from _subschemas(child)
 
 

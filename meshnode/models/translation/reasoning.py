@@ -36,7 +36,9 @@ def effort_of(thinking: Mapping[str, Any]) -> str | None:
         return "none"
     if (budget := thinking.get("budget_tokens")) is None:
         return None
-    return "low" if budget < 4096 else "medium" if budget < BUDGETS["high"] else "high"
+    if budget < 4096:
+        return "low"
+    return "medium" if budget < BUDGETS["high"] else "high"
 
 
 def pack_state(state: Mapping[str, Any]) -> str:

@@ -124,7 +124,13 @@ class ChatToResponsesStream(Translator):
             state = pack_state(block.state) if done else None
             return {"type": "reasoning", "id": self._item_id, "summary": parts, "encrypted_content": state}
         truncated = self._chat.finish_reason in _INCOMPLETE and block is self._chat.blocks[-1]
-        item = {"id": self._item_id, "status": ("incomplete" if truncated else "completed") if done else "in_progress"}
+        if not done:
+            status = "in_progress"
+        elif truncated:
+            status = "incomplete"
+        else:
+            status = "completed"
+        item = {"id": self._item_id, "status": status}
         if block.kind != "call":
             return {"type": "message", **item, "role": "assistant", "content": parts}
         tool = self._tool(block)

@@ -101,7 +101,9 @@ def _with_one_system(given: list[dict[str, Any]]) -> list[dict[str, Any]]:
                 notes.append(message["content"])
             continue
         if notes and message["role"] != "tool":
-            for content in [*notes, message["content"]] if message["role"] == "user" else notes:
+            if message["role"] == "user":
+                notes.append(message["content"])
+            for content in notes:
                 add("user", content)
             notes = []
             if message["role"] == "user":
