@@ -106,9 +106,9 @@ def _import(location: str, name: str, folder: Path | None) -> ModuleType:
         if isinstance(error, ModuleNotFoundError) and error.name and f"{name}.".startswith(f"{error.name}."):
             where = folder or os.getcwd()
             raise AppError(f"app {location!r}: there is no module {name!r} here ({where}) or installed") from None
-        advice = "; install its package, or list it in a shipped folder's requirements.txt" * isinstance(
-            error, ModuleNotFoundError
-        )
+        advice = ""
+        if isinstance(error, ModuleNotFoundError):
+            advice = "; install its package, or list it in a shipped folder's requirements.txt"
         raise AppError(f"app {location!r}: importing it raised {one_line(error)}{_at(error)}{advice}") from error
 
 

@@ -83,10 +83,11 @@ def for_dspy(saved: SavedProgram, state: Mapping[str, Any]) -> dict[str, Any] | 
         return None
     if MODEL in state and models.keys() != parts.keys():  # DSPy saves nothing of a compiled submodule
         return None
-    for name, demos in demos_by_predictor(state["demos"], parts).items() if "demos" in state else ():
-        if any(isinstance(value, str) and value.startswith(CODED) for demo in demos for value in demo.values()):
-            return None
-        parts[name]["demos"] = demos
+    if "demos" in state:
+        for name, demos in demos_by_predictor(state["demos"], parts).items():
+            if any(isinstance(value, str) and value.startswith(CODED) for demo in demos for value in demo.values()):
+                return None
+            parts[name]["demos"] = demos
     for name, text in texts.items():
         parts[name]["signature"] = {**parts[name]["signature"], "instructions": text}
     for name, lm in models.items():

@@ -123,7 +123,8 @@ def words_in(value: Any) -> set[str]:
 def _texts(value: Any) -> Iterator[str]:
     """Yield the text in a value, alike for an object and for its JSON."""
     if isinstance(value, Mapping | list | tuple | set | frozenset):
-        for part in value.values() if isinstance(value, Mapping) else value:
+        parts = value.values() if isinstance(value, Mapping) else value
+        for part in parts:
             yield from _texts(part)
     elif not isinstance(value, str | int | float):
         if (plain := msgspec.to_builtins(value, enc_hook=fields_or_text, str_keys=True)) is not None:

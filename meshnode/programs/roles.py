@@ -186,9 +186,15 @@ def group_of(declared: Ecosystem, path: str | None = None) -> Group:
 
 def _role_of(name: str, part: Part, path: str) -> Role:
     needed = name not in OPTIONAL_ROLES if part.needed is None else part.needed
+    if isinstance(part.run, str):
+        program = part.run
+    elif isinstance(part.run, Ecosystem):
+        program = ""
+    else:
+        program = path
     return Role(
         name=name,
-        program=part.run if isinstance(part.run, str) else "" if isinstance(part.run, Ecosystem) else path,
+        program=program,
         needed=needed,
         tags=dict(part.tags),
         timeout_s=part.timeout_s or (0.0 if needed else OPTIONAL_TIMEOUT_S),

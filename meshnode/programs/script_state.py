@@ -147,7 +147,8 @@ class _Walk:
             with suppress(TypeError, ValueError):
                 return json.dumps(value)
         module = type(value).__module__
-        depth -= module != "builtins" and not self._is_users(module) and not isinstance(value, type | Mapping)
+        if module != "builtins" and not self._is_users(module) and not isinstance(value, type | Mapping):
+            depth -= 1
         if depth >= 0 and not isinstance(value, tuple | frozenset):  # Python shares equal constants at will
             seen[id(value)] = len(seen), value
         parts = () if depth < 0 or _OPAQUE.match(module) else self._parts(value)

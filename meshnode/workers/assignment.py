@@ -106,8 +106,10 @@ class Assignment:
         """
         self.requeue_prefetched(name)
         worker = self.workers.pop(name, None)
+        if worker is None:
+            return []
         given_up = []
-        for job in sorted(worker.held, reverse=True) if worker is not None else ():
+        for job in sorted(worker.held, reverse=True):
             del self._holders[job]
             if innocent is not None and job in innocent:
                 queue = self._queue_of(job)

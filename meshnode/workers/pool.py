@@ -435,7 +435,8 @@ class WorkerPool:
         is_awaited = job.end(message.result)
         if is_awaited:
             self._counts["done"] += 1
-            self._counts["raised"] += message.result.error is not None
+            if message.result.error is not None:
+                self._counts["raised"] += 1
             self._run_s += message.result.seconds
         if member is not None:
             self._supervisor.worked(member)
@@ -454,13 +455,15 @@ class WorkerPool:
         if job is not None:
             if message.fault.code == AppError.code and isinstance(job.message, Run):
                 self.unbuilt.record(job.message.task, message.fault.message)
-            self._counts["declined"] += job.end(from_fault(message.fault))
+            if job.end(from_fault(message.fault)):
+                self._counts["declined"] += 1
             self._forget(message.job)
 
     def _timed_out(self, member: SupervisedWorker, message: TimedOut) -> None:
         job = self._jobs.get(message.job)
         if job is not None:
-            self._counts["timed_out"] += job.time_out(from_fault(message.fault), message.prediction, member.name)
+            if job.time_out(from_fault(message.fault), message.prediction, member.name):
+                self._counts["timed_out"] += 1
             self._calls.abandon(job)
 
     def _built(self, member: SupervisedWorker, number: int) -> None:

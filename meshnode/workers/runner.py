@@ -223,7 +223,8 @@ class Runner:
             seconds = work.timeout_s
         else:
             declared = self._app.time_limits.get(work.program, UNDECLARED)
-            seconds = (run_s if running.is_built else build_s)(work.timeout_s, declared)
+            limit_s = run_s if running.is_built else build_s
+            seconds = limit_s(work.timeout_s, declared)
         running.timer = self._loop.call_later(seconds, self._expire, running)
 
     def _postpone(self, running: _Running | None, seconds: float) -> None:
@@ -237,7 +238,9 @@ class Runner:
         if isinstance(work, RunTool):
             return MeshTimeout(f"tool {work.name!r} ran longer than {work.timeout_s:g} s, its timeout")
         declared = self._app.time_limits.get(work.program, UNDECLARED)
-        return (run_timeout_error if running.is_built else build_timeout_error)(work.program, work.timeout_s, declared)
+        if running.is_built:
+            return run_timeout_error(work.program, work.timeout_s, declared)
+        return build_timeout_error(work.program, work.timeout_s, declared)
 
     def unblock(self) -> None:
         """Interrupt a timed-out job that blocks the loop. Called from a signal handler.

@@ -64,10 +64,16 @@ class SupervisedWorker:
     def describe(self, busy: int | None, now: float) -> dict[str, Any]:
         """Return the worker's status. busy: the number of its tasks; None if it is not assigned any yet."""
         stats = self.worker.read_stats()
+        if self.retiring:
+            state = "retiring"
+        elif busy is not None:
+            state = "ready"
+        else:
+            state = "starting"
         return {
             "name": self.name,
             "pid": self.worker.pid,
-            "state": "retiring" if self.retiring else "ready" if busy is not None else "starting",
+            "state": state,
             "busy": busy or 0,
             "rss_bytes": stats.rss_bytes if stats is not None else None,
             "age_s": round(now - self.started_at, 3),

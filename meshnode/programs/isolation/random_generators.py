@@ -27,8 +27,12 @@ def track_seeding() -> None:
     @functools.wraps(seed)
     def tracked_seed(self: random.Random, a: Any = None, version: int = 2) -> None:
         seed(self, a, version)
-        if type(self) is random.Random:
-            (_unseeded.add if a is None else _unseeded.discard)(self)
+        if type(self) is not random.Random:
+            return
+        if a is None:
+            _unseeded.add(self)
+        else:
+            _unseeded.discard(self)
 
     @functools.wraps(setstate)
     def tracked_setstate(self: random.Random, state: Any) -> None:

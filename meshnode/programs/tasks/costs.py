@@ -30,7 +30,8 @@ class TaskCosts:
     def settle(self, mark: str, account: Account | None) -> bool:
         """Fill in the costs that a finished task's account lacks, and forget the task. Return whether it cost money."""
         models = self._tasks.pop(mark, {})
-        for use in () if account is None else account.uses:
+        uses = () if account is None else account.uses
+        for use in uses:
             costs = models.get(use.model, [])
             if not use.priced and len(costs) >= use.answered > 0:
                 use.priced, use.money = use.answered, sum(costs)

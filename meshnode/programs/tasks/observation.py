@@ -98,7 +98,8 @@ class TaskObserver:
 
     def add_cache_hit(self) -> None:
         """Record that a response came from a cache."""
-        self.cached += not self._is_scoring
+        if not self._is_scoring:
+            self.cached += 1
 
     def start_scoring(self) -> None:
         """Mark the start of scoring.

@@ -24,7 +24,8 @@ class RoleStatistics:
     def ended(self, seconds: float, account: Account | None, *, failed: bool) -> None:
         """Record a completed run."""
         self.calls += 1
-        self.failed += failed
+        if failed:
+            self.failed += 1
         self.total_s += seconds
         self.usd += cost_of(account)
         self._latest.append(seconds)
@@ -49,4 +50,6 @@ class RoleStatistics:
 
 def cost_of(account: Account | None) -> float:
     """Return the known model cost in US dollars."""
-    return sum(prices.cost_of(use) or 0.0 for use in (account.uses if account is not None else []))
+    if account is None:
+        return 0
+    return sum(prices.cost_of(use) or 0.0 for use in account.uses)
