@@ -69,4 +69,8 @@ def _end_of(text: bytes, begin: int) -> int:
     """Return the offset after the next blank line, or 0 if there is none. Accepts LF and CRLF."""
     plain = text.find(b"\n\n", begin)
     other = text.find(b"\r\n\r\n", begin, plain if plain >= 0 else len(text))
-    return other + 4 if other >= 0 else plain + 2 if plain >= 0 else 0
+    if other >= 0:
+        return other + 4
+    if plain >= 0:
+        return plain + 2
+    return 0

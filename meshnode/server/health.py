@@ -71,8 +71,14 @@ def state_health(status: Mapping[str, Any]) -> dict[str, dict[str, Any]]:
         return {"consensus": consensus, "storage": {"status": "off"}}
     age_s, recent_s = log.get("sync_age_s") or 0.0, log["sync"].get("recent_s", 0.0)
     is_slow = age_s > SLOW_SYNC_S or recent_s > SLOW_DISK_S
+    if log.get("failed"):
+        storage_status = "failed"
+    elif is_slow:
+        storage_status = "degraded"
+    else:
+        storage_status = "ok"
     storage = {
-        "status": "failed" if log.get("failed") else "degraded" if is_slow else "ok",
+        "status": storage_status,
         "slowest_sync_s": log["sync"]["max_s"],
         "failed": log.get("failed"),
         **({"repaired": log["repaired"]} if log.get("repaired") else {}),
@@ -108,6 +114,11 @@ def model_health(models: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
     """
     redacted = [{**model, "error": hide_in_text(model["error"])} for model in models]
     failing = [model for model in redacted if model["failing"] >= FAILING]
-    status = "degraded" if failing else "ok" if redacted else "off"
+    if failing:
+        status = "degraded"
+    elif redacted:
+        status = "ok"
+    else:
+        status = "off"
     last = failing[0] if failing else next((model for model in redacted if model["error"]), None)
     return {"status": status, "last_error": last and f"{last['model']}: {last['error']}", "models": redacted}

@@ -133,12 +133,14 @@ class Membership:
         )
         self._ticks: Ticks | None = None  # None until started
         self._network: Network | None = None
-        if isinstance(bound, socket.socket):
-            stream = bound.type == socket.SOCK_STREAM
-            self._transport: GossipTransport = (TcpTransport if stream else UdpTransport)(bound, self._on_datagram)
-        else:
+        self._transport: GossipTransport
+        if not isinstance(bound, socket.socket):
             self._transport = self._network = bound
             bound.receive = self._on_datagram
+        elif bound.type == socket.SOCK_STREAM:
+            self._transport = TcpTransport(bound, self._on_datagram)
+        else:
+            self._transport = UdpTransport(bound, self._on_datagram)
         self._peers_file = PeersFile(peers_file, self._swim) if peers_file is not None else None
         self.events = Events(self._current_core, self._run)
         self._joining: SeedJoiner | None = None

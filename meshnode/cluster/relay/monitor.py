@@ -379,7 +379,8 @@ class AddressMonitor:
                 self._relay.is_available = True
             self.reason = reason
         is_expected = reason == FORCED or self._membership.me.role == "client"
-        (log.info if is_expected else log.warning)("this node is outbound-only", relay=endpoint, reason=reason)
+        report = log.info if is_expected else log.warning
+        report("this node is outbound-only", relay=endpoint, reason=reason)
 
 
 def _host_ports(channels: Mapping[ChannelName, str]) -> list[str]:

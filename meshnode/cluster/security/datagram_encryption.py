@@ -68,7 +68,12 @@ class SealedEnvelope:
         key = self._ring.primary
         if self._cipher is None or self._cipher[0] != key.short:
             self._cipher = (key.short, key.cipher(self._epoch))
-        kind = _JOIN if mesh_id is None else _NODE if peer else _MESH
+        if mesh_id is None:
+            kind = _JOIN
+        elif peer:
+            kind = _NODE
+        else:
+            kind = _MESH
         self._sequence += 1
         nonce = self._sequence.to_bytes(6, "big") + (self._clock() & 0xFFFFFFFFFFFF).to_bytes(6, "big")
         header = b"mn%c%b%b%b" % (kind, key.short, self._epoch, nonce)

@@ -209,8 +209,9 @@ class HubFeed(Feed):
         """Start or extend a peer's watch, and send it all current values."""
         is_first = not self.watchers
         super().renew(peer, interval_s)
-        for publisher in self._announced_until if is_first else ():
-            self._follow(publisher)
+        if is_first:
+            for publisher in self._announced_until:
+                self._follow(publisher)
 
     def sweep(self, now: float) -> bool:
         """Drop expired watchers and publishers. Return whether any remain."""

@@ -35,7 +35,9 @@ class Subscription:
         self._listeners[listener] = interval_s
         if interval_s < self._interval_s:
             self._renew()
-        for origin, value in list(self.values.items()) if is_new else ():
+        if not is_new:
+            return
+        for origin, value in list(self.values.items()):
             if value.body is not None:
                 listener(origin, value.body)
 

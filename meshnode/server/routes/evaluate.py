@@ -83,7 +83,8 @@ class EvaluateEndpoint:
             is_shutdown = True
         finally:
             # Stop all three tasks even on cancellation, so that none outlives the request.
-            for task in (progress, reading) if work.done() else tasks:
+            to_cancel = [progress, reading] if work.done() else tasks
+            for task in to_cancel:
                 task.cancel()
             await asyncio.wait(tasks)
         if not work.cancelled():

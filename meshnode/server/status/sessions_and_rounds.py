@@ -70,9 +70,18 @@ def _describe(round_id: str, state: RoundState | None, reported: Mapping[str, Ro
         phase = furthest.phase
     validators = list(state.validators) if state is not None else sorted(reported)
     certificate = state.certificate if state is not None else None
+    if state is not None:
+        program = state.rules.purpose
+        quorum = state.round.quorum
+    elif furthest is not None:
+        program = furthest.program
+        quorum = furthest.quorum
+    else:
+        program = ""
+        quorum = 0
     return {
         "id": round_id,
-        "program": state.rules.purpose if state is not None else furthest.program if furthest else "",
+        "program": program,
         "phase": phase,
         "validators": [
             {
@@ -84,7 +93,7 @@ def _describe(round_id: str, state: RoundState | None, reported: Mapping[str, Ro
             }
             for one in validators
         ],
-        "quorum": state.round.quorum if state is not None else furthest.quorum if furthest else 0,
+        "quorum": quorum,
         "votes": max((one.spoken for one in reported.values() if one.phase == "vote"), default=0),
         "iteration": max((one.iteration for one in reported.values()), default=0),
         "candidates": len(state.merged) if state is not None else 0,
@@ -111,4 +120,6 @@ def _participants(state: RoundState | None) -> dict[str, set[str]]:
 
 
 def _progress(reported: RoundProgress) -> int:
-    return STEPS.index(reported.phase) if reported.phase in STEPS else -1 if reported.phase == "invited" else len(STEPS)
+    if reported.phase in STEPS:
+        return STEPS.index(reported.phase)
+    return -1 if reported.phase == "invited" else len(STEPS)
