@@ -24,6 +24,7 @@
     held_out, reserve        the test set's score; the part of a dollar budget that is kept for them
     history                  persists every trial and finished example
     in_process               a search without a node, for `meshnode.dspy`
+    search                   the parts of a running search: its stages, budget, races, final evaluation and reports
     optimizer                runs a strategy on a `Mesh`; `optimize` is the public API
 
 Strategies are deterministic given the seed, data and scores. A run is resumed by replaying its strategy with the stored

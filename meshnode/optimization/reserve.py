@@ -27,12 +27,22 @@ class Reserve:
     """
 
     def __init__(self, run_id: str, budget_usd: float | None) -> None:
-        self.budget_usd, self.is_replayable = budget_usd, False
+        self.budget_usd = budget_usd
+        self.is_replayable = False
         self._run_id = run_id
+
+    def set_budget(self, budget_usd: float) -> None:
+        """Change the limit, as a job's remaining budget changes."""
+        self.budget_usd = budget_usd
+
+    def make_replayable(self) -> None:
+        """Keep timing from deciding where the search ends; see `is_replayable`."""
+        self.is_replayable = True
 
     def allows(
         self,
         rows: int,
+        *,
         in_flight: int,
         spent: Spent | None,
         entrants: Collection[BatchedEvaluation],

@@ -75,7 +75,7 @@ class RunRateLimiter:
 class TrialRunner:
     """The evaluations of one run. on_change: called when one of them makes progress.
 
-    spent: by the whole run. scored: the examples of a trial that is complete.
+    spent: by the whole run.
     is_replayable: its requests must not depend on timing, because a job may replay them.
     """
 
@@ -91,10 +91,16 @@ class TrialRunner:
         space: Space,
     ) -> None:
         self.spent: Spent | None = None
-        self.scored, self.is_replayable = 0, request.in_process is not None
+        self.is_replayable = request.in_process is not None
+        self._scored = len(space.examples)  # the examples of a trial that is complete
         self._costs: list[dict[int, float]] = []  # of each evaluation
-        self._mesh, self._program, self._request, self._run, self._run_id = mesh, program, request, run, run_id
-        self._pinned, self._on_change = pinned, on_change
+        self._mesh = mesh
+        self._program = program
+        self._request = request
+        self._run = run
+        self._run_id = run_id
+        self._pinned = pinned
+        self._on_change = on_change
         self._space = space
         self._rules = space.rules
         self._pace = RunRateLimiter(request.rate) if request.rate is not None else None
@@ -105,6 +111,14 @@ class TrialRunner:
         self._open: dict[BatchedEvaluation, State | None] = {}  # None: it does not run the program
         self._evaluated = 0
         self.cached = 0  # rows of closed evaluations that had a cached response
+
+    def limit_scoring(self, examples: int) -> None:
+        """Count a trial as complete once it has this many examples."""
+        self._scored = examples
+
+    def make_replayable(self) -> None:
+        """Keep timing from deciding which requests are sent; see `is_replayable`."""
+        self.is_replayable = True
 
     def settings(self, state: State, seed: int) -> Settings:
         """Return the settings that evaluate a state. With one seed, concurrent states would pick the same nodes."""
@@ -190,7 +204,7 @@ class TrialRunner:
             self._conditions.add(one for one in facts if one[0] != "variables" or one[1] not in own)
 
     async def price(
-        self, state: State, examples: Sequence[Mapping[str, Any]], demos: int, shows_labeled: bool, job: JobBudget
+        self, state: State, examples: Sequence[Mapping[str, Any]], *, demos: int, shows_labeled: bool, job: JobBudget
     ) -> float:
         """Return the dollars that a run of this state may cost, or 0 if that is unknown. Stores nothing.
 
@@ -297,7 +311,7 @@ class TrialRunner:
             else [],
             error=errors[0] if errors else "",
             failures=merge_failures({error: 1} for error in errors),
-            dropped=not candidate.collect and len(rows) < self.scored,
+            dropped=not candidate.collect and len(rows) < self._scored,
             scores={} if candidate.collect else {row.index: row.score for row in rows},
             feedback={} if candidate.collect else {row.index: _feedback(row)[:FEEDBACK_CHARACTERS] for row in worst},
             cost_usd=round(math.fsum(costs), 9) if costs else None,

@@ -1,0 +1,148 @@
+"""The main flow of a search: size it to the budget, score the base, prepare the demos, and follow the strategy."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Sequence
+from typing import Any
+
+from msgspec.structs import replace
+
+from meshnode.core.run_warnings import warn_of_outcome
+from meshnode.models.request_types import Backend
+from meshnode.optimization.demo_kinds import LARGER_SET
+from meshnode.optimization.demo_sizes import DemoSizes, with_fixed_demos
+from meshnode.optimization.mutation import further_candidates
+from meshnode.optimization.reflective.side_runs import SideRuns
+from meshnode.optimization.reflective.strategy import Gepa
+from meshnode.optimization.request import make_strategy
+from meshnode.optimization.search.budget import SearchBudget
+from meshnode.optimization.search.context import SearchContext
+from meshnode.optimization.search.failure_checks import require_model_effect, require_success
+from meshnode.optimization.search.races import Races
+from meshnode.optimization.search.recorder import TrialRecorder
+from meshnode.optimization.search.sizing import fit_examples, fit_teacher
+from meshnode.optimization.search.trials import BASE, Trials
+from meshnode.optimization.search_space import Candidate, Trial
+from meshnode.optimization.signal_check import SignalCheck
+from meshnode.optimization.strategies import Strategy
+from meshnode.optimization.teacher import Teacher, taught, within_mix
+
+
+class Stages:
+    """The stages of one search, up to its final evaluation. `close` it afterwards."""
+
+    def __init__(
+        self,
+        context: SearchContext,
+        trials: Trials,
+        budget: SearchBudget,
+        recorder: TrialRecorder,
+        races: Races,
+        signal: SignalCheck,
+    ) -> None:
+        self._context = context
+        self._space = context.space
+        self._request = context.request
+        self._trials = trials
+        self._budget = budget
+        self._recorder = recorder
+        self._races = races
+        self._signal = signal
+        self._strategy = context.prepared.strategy
+
+    async def run(self, models: Backend | None) -> None:
+        """Try candidates until there are no more. Raises BudgetUsedUp if that ends first. models: sends reflections."""
+        teacher_usd = await fit_teacher(self._context, self._budget)
+        await fit_examples(self._context, self._budget, self._races.rule, teacher_usd=teacher_usd)
+        [base] = await self._races.try_all({BASE: Candidate(dict(self._space.base), note="base")})
+        require_model_effect(self._context, base)
+        start = await self._prepare_demos(base)
+        if isinstance(self._strategy, Gepa):
+            self._strategy.attach(self._side_runs(models))
+        if self._context.prepared.sizes is None or self._request.has_second_stage:
+            await self._follow(self._strategy, start)
+        await self._check_outcome()
+
+    def close(self) -> None:
+        """Release the strategy's resources."""
+        if isinstance(self._strategy, Gepa):
+            self._strategy.close()
+
+    async def _prepare_demos(self, base: Trial) -> Trial:
+        """Run the stage that precedes the strategy, if any, and return the trial that the strategy starts from."""
+        sizes = self._context.prepared.sizes
+        if sizes is not None:
+            best = await self._choose_size(sizes, base)
+            space = with_fixed_demos(taught(self._space, self._trials.finished()), best.candidate.state)
+            self._strategy = make_strategy(space, self._request)
+            return best
+        if self._space.teaches_first:
+            await self._follow(Teacher(self._space, self._request.options), base)
+            self._strategy = make_strategy(taught(self._space, self._trials.finished()), self._request)
+        return base
+
+    async def _choose_size(self, sizes: DemoSizes, base: Trial) -> Trial:
+        """Return the best trial among the sizes and the nearest examples. If costs count, their rules race these."""
+        usual_rule = self._races.rule
+        if self._request.race and not self._space.compares_cost:
+            self._races.use_rule(sizes.rule)
+        await self._follow(sizes, base)
+        self._races.use_rule(usual_rule)
+        for trial in self._trials.finished():
+            if trial.number != BASE and trial.is_scored and trial.has_failed:
+                warn_of_outcome(f"{trial.candidate.note} failed on every example: {trial.error}")
+                break
+        await self._try_next(further_candidates(self._space))
+        return self._trials.best()
+
+    async def _follow(self, strategy: Strategy, start: Trial) -> None:
+        """Try a strategy's candidates, until it has no more or `max_trials` is reached."""
+        latest = [start]
+        while latest:
+            strategy.learn(latest)
+            if len(self._trials.done) >= self._context.prepared.max_trials:
+                break
+            await self._budget.follow_job()
+            proposed: Any = strategy.propose()
+            if inspect.isawaitable(proposed):
+                proposed = await proposed
+            latest = await self._try_next(list(proposed))
+
+    async def _try_next(self, proposed: Sequence[Candidate]) -> list[Trial]:
+        """Return the trials of those candidates that the budget and `max_trials` allow."""
+        if self._space.allows_larger and not self._budget.affords_larger_sets():
+            proposed = [candidate for candidate in proposed if candidate.note != LARGER_SET]
+        first_number = len(self._trials.done)
+        trials_left = self._context.prepared.max_trials - first_number
+        candidates: dict[int, Candidate] = {}
+        for number, candidate in enumerate(proposed[:trials_left], start=first_number):
+            if candidate.collect:
+                candidate = replace(candidate, collect=candidate.collect[: self._budget.sample.taught])
+            candidates[number] = within_mix(candidate, self._space, self._trials.finished())
+        if not candidates:
+            return []
+        return await self._races.try_all(candidates)
+
+    async def _check_outcome(self) -> None:
+        """Raise MeshError if the search has found nothing to choose from."""
+        space = self._space
+        if self._request.wait_out_outages:  # otherwise the caller sees the failed trials in the result
+            require_success(self._trials.finished())
+            await self._recorder.repeat_early_failures()
+        if space.teaching is not None:  # its successes say nothing about the program's own model
+            require_success([trial for trial in self._trials.finished() if trial.is_scored])
+        has_side_runs = isinstance(self._strategy, Gepa) or (space.teaches_first and not space.shows_labeled)
+        await self._signal.check_trials(self._trials.finished(), has_side_runs=has_side_runs)
+
+    def _side_runs(self, models: Backend | None) -> SideRuns:
+        context = self._context
+        return SideRuns(
+            context.mesh,
+            context.program,
+            context.request,
+            context.runner,
+            models,
+            require_funds=self._budget.require_funds,
+            has_budget=self._budget.limit_usd is not None or self._budget.is_limited_by_job,
+        )
