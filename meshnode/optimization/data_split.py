@@ -88,8 +88,11 @@ def take_test(
     pool: Sequence[Example], inputs: Inputs, share: float, most: int, used: Iterable[Example]
 ) -> tuple[list[Example], list[Example]]:
     """Split the pool into (the rest, about `share` of it but at most `most` test examples), avoiding `used`."""
-    groups, chosen = _groups(pool, inputs), set[int]()
-    for key in sorted(groups.keys() - map(inputs.group, used)) if share * len(pool) >= MIN_TEST else ():
+    groups = _groups(pool, inputs)
+    if share * len(pool) < MIN_TEST:
+        return _partition(pool, set())
+    chosen: set[int] = set()
+    for key in sorted(groups.keys() - map(inputs.group, used)):
         if int(key, 16) >= share * 16 ** len(key) and len(chosen) >= MIN_TEST:
             break
         if len(chosen) + len(groups[key]) <= min(most, MAX_TEST):

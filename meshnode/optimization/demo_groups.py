@@ -138,8 +138,10 @@ def label_field(examples: Sequence[Example]) -> str | None:
 
     Of several, it is one with a usual name, or else the one with the most classes.
     """
+    if not examples:
+        return None
     classes = {}
-    for name in examples[0] if examples else ():
+    for name in examples[0]:
         if all(name in example for example in examples):
             values = {str(example[name]) for example in examples}
             if 1 < len(values) <= 0.75 * len(examples) and max(map(len, values)) <= MAX_LABEL_CHARS:

@@ -26,7 +26,10 @@ def kind_of(state: State, space: Space) -> str:
     """Return which of `KINDS` a state has."""
     if is_retrieval(state.get("demos")):
         return NEAREST_EXAMPLES
-    return LARGER_SET if demo_count(state) > space.max_demos else FIXED_SET if demo_count(state) else NO_DEMOS
+    count = demo_count(state)
+    if count > space.max_demos:
+        return LARGER_SET
+    return FIXED_SET if count else NO_DEMOS
 
 
 def further_demos(space: Space) -> dict[str, Any]:

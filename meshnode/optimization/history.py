@@ -118,10 +118,14 @@ class History:
             base = next(trial.score for trial in done if trial.number == 0)
             summary = {"score": best.score, "base_score": base, "best": best.number, "trials": len(done)}
             summary["state"] = best.candidate.state
-            summary |= {"meets_target": True} if best.meets_target else {}
-            summary |= {"mixed": list(mixed)} if mixed else {}
-            summary |= {} if held_out is None else {"held_out": msgspec.to_builtins(held_out)}
-            summary |= {} if spent is None else {"spent": spent.to_json()}
+            if best.meets_target:
+                summary["meets_target"] = True
+            if mixed:
+                summary["mixed"] = list(mixed)
+            if held_out is not None:
+                summary["held_out"] = msgspec.to_builtins(held_out)
+            if spent is not None:
+                summary["spent"] = spent.to_json()
         self._run.end(state, summary)
 
 

@@ -57,4 +57,7 @@ def _changes(before: str, after: str) -> tuple[Change, ...]:
 
 def _tokens(text: str) -> list[str]:
     """Split text into words, each with the space before it. The first gets one too, so that it can match any other."""
-    return _TOKEN.findall(f" {text.strip()[:MAX_CHARS]}") + [" …"] * (len(text) > MAX_CHARS)
+    tokens = _TOKEN.findall(f" {text.strip()[:MAX_CHARS]}")
+    if len(text) > MAX_CHARS:
+        tokens.append(" …")
+    return tokens

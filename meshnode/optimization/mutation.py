@@ -169,8 +169,13 @@ def _change_demos(demos: Sequence[Mapping[str, Any]], space: Space, rng: random.
     kept = [dict(demo) for demo in demos]
     there = {digest(demo) for demo in kept}
     others = [demo for demo in space.demos if digest(demo) not in there]
-    moves = ["add"] * (len(kept) < space.max_demos and bool(others))
-    moves += ["replace"] * bool(kept and others) + ["drop"] * (len(kept) > 1)
+    moves = []
+    if others and len(kept) < space.max_demos:
+        moves.append("add")
+    if others and kept:
+        moves.append("replace")
+    if len(kept) > 1:
+        moves.append("drop")
     match rng.choice(moves) if moves else "keep":
         case "add":
             kept.append(dict(rng.choice(others)))

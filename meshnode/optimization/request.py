@@ -535,7 +535,9 @@ def _resume_settings(request: OptimizationRequest, space: Space, test: Sequence[
     if request.teaching is not None:
         settings["teacher"] = request.teaching.name
     if space.rules.races:  # an earlier release would replay other candidates; the suffix makes it refuse the run
-        suffix = f" v{space.version}" + " with kinds" * space.rules.races_kinds
+        suffix = f" v{space.version}"
+        if space.rules.races_kinds:
+            suffix += " with kinds"
         settings |= {"examples": f"{settings['examples']}{suffix}", "race": request.race, "test": examples_digest(test)}
     return settings | ({"retrieve": request.retrieve} if space.rules.races_kinds else {})
 

@@ -280,7 +280,8 @@ def _checked(name: str, domain: Domain | Sequence[Any] | str | None, described: 
         variable.check(domain.low)
         variable.check(domain.high)
         return domain
-    return OneOf(tuple(variable.check(value) for value in (domain.values if isinstance(domain, OneOf) else domain)))
+    values = domain.values if isinstance(domain, OneOf) else domain
+    return OneOf(tuple(variable.check(value) for value in values))
 
 
 def domain_of(name: str, described: Mapping[str, Any]) -> Domain:

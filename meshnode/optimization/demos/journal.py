@@ -138,8 +138,10 @@ class RoundJournal:
 
     def unfinished(self) -> list[RoundSpec]:
         """Return the rounds that a restart interrupted, each with its remaining time."""
+        if self._folder is None:
+            return []
         found: list[RoundSpec] = []
-        for path in _round_files(self._folder, ".task") if self._folder is not None else ():
+        for path in _round_files(self._folder, ".task"):
             # A torn file means that the round never started.
             with contextlib.suppress(OSError, *UNDECODABLE):
                 saved = msgspec.msgpack.decode(path.read_bytes(), type=_Saved)

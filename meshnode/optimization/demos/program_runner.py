@@ -291,8 +291,9 @@ class CandidateRunner:
             return [row if row and row.error is None and isinstance(row.prediction, Mapping) else None for row in rows]
 
         first = None
+        batches = [examples] if task.predictors else [[example] for example in examples]
         with contextlib.suppress(AppError):  # a plain program may reject the teacher's state
-            for batch in [examples] if task.predictors else [[example] for example in examples]:
+            for batch in batches:
                 if first := next(filter(None, await run(batch, teacher, NO_METRIC)), None):
                     break
         if first is not None and BOOTSTRAPPED in first.prediction:

@@ -269,8 +269,9 @@ async def prepare(
     if len(list(islice(filter(can_be_demo, demos), needed))) < needed:
         limit = f"{MAX_EXAMPLE_BYTES >> 10} KiB"
         raise InvalidInput(f"too few examples are small enough to be demos; shorten them to at most {limit} as JSON")
-    for gap in described.gaps if needs_budget_check(request.budget_usd) else ():
-        warn(f"the budget cannot cover {gap}")
+    if needs_budget_check(request.budget_usd):
+        for gap in described.gaps:
+            warn(f"the budget cannot cover {gap}")
     if request.run is None:
         labels = await asyncio.to_thread(DemoLabels, examples, roles)
         warn(uncovered_labels(labels, request.k), *labels.warnings())

@@ -351,4 +351,8 @@ def accepted(outcomes: Sequence[Outcome], liars: int) -> Outcome:
     """Return the outcome of a run for which no report is missing."""
     scores = [outcome for outcome in outcomes if outcome is not None]
     agreed = [score for score, count in Counter(scores).items() if count > liars]
-    return agreed[0] if agreed else median_low(scores) if len(scores) > 2 * liars else None
+    if agreed:
+        return agreed[0]
+    if len(scores) > 2 * liars:
+        return median_low(scores)
+    return None

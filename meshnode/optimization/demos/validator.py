@@ -404,7 +404,8 @@ class Validator:
                 case Persist():
                     await asyncio.to_thread(self._signed_log.add, effect)
                 case Send():
-                    for peer in [effect.to] if effect.to else [name for name in the_round.order if name != self.me]:
+                    peers = [effect.to] if effect.to else [name for name in the_round.order if name != self.me]
+                    for peer in peers:
                         await self.send(peer, effect.message)
 
     async def send(self, peer: str, message: Message) -> None:

@@ -6,7 +6,7 @@ import asyncio
 import queue
 import re
 import threading
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, NamedTuple, TypeAlias
 
@@ -240,10 +240,18 @@ def records_for(predictor: str | None, rows: Iterable[tuple[Example, Row]]) -> l
     return records
 
 
+def _label_names(prediction: object) -> Collection[str]:
+    """Return the fields of an example that may hold what this prediction should have been."""
+    if prediction is None:
+        return ("answer",)
+    if isinstance(prediction, Mapping):
+        return prediction
+    return ()
+
+
 def _record(example: Example, row: Row, steps: Sequence[Step]) -> dict[str, Any]:
     prediction = plain(row.prediction)
-    labels = ("answer",) if prediction is None else prediction if isinstance(prediction, Mapping) else ()
-    inputs, expected, _ = split(example, prediction, labels)
+    inputs, expected, _ = split(example, prediction, _label_names(prediction))
     record = {"Inputs": inputs, "Generated Outputs": prediction or "None."}
     if steps:
         record = _call(steps[-1])

@@ -84,7 +84,8 @@ class Gepa:
         if not space.demos:
             raise InvalidInput("strategy 'gepa' reflects on training examples; give a train set that is not empty")
         given = space.base.get("instructions") or ""
-        if not all(isinstance(text, str) for text in (given.values() if isinstance(given, Mapping) else [given])):
+        texts = given.values() if isinstance(given, Mapping) else [given]
+        if not all(isinstance(text, str) for text in texts):
             raise InvalidInput("strategy 'gepa': the base's instructions must be a string, or an object of strings")
         self._space, self._rng, self.reflection_model = space, rng, reflection_model
         self._side_runs: SideRunner | None = None
