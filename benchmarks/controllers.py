@@ -8,10 +8,9 @@ from __future__ import annotations
 
 import sys
 
-from tests.meshnode.models.cache.test_store import saved_s
-from tests.meshnode.node.controllers.test_demand_forecast import errors
-from tests.simulation.controllers.test_week import best_fixed
-from tests.simulation.controllers.world import Week, simulate
+from tests.meshnode.models.cache.eviction_workload import saved_s
+from tests.meshnode.node.controllers.forecast_errors import errors
+from tests.simulation.controllers.world import Week, best_fixed, simulate
 
 
 def main(weeks: int) -> None:

@@ -1,28 +1,21 @@
 """Demo selection as a run: on hosts made by `up` and `join`, and beside the previous release."""
 
 import json
-import shutil
 import signal
 import subprocess
 from contextlib import closing
 
 import pytest
 
-from tests.acceptance.test_jobs import vendor as vendor
-from tests.acceptance.test_joining import kill_nodes
-from tests.acceptance.test_joining import machines as machines
+from tests.acceptance.demo_project import start, write_project
+from tests.acceptance.user_machines import kill_nodes
+from tests.compatibility.mixed_mesh import Mesh
 from tests.compatibility.releases import code_of
-from tests.compatibility.test_upgrade import Mesh
 from tests.e2e.conftest import get
 from tests.meshnode.optimization.demos import app
 from tests.support.waiting import have_voters, wait_until
 
 pytestmark = pytest.mark.timeout(600)
-
-
-def write_project(folder):
-    shutil.copy(app.__file__, folder / "colors.py")
-    (folder / "train.jsonl").write_text("".join(json.dumps(one) + "\n" for one in app.examples(40)))
 
 
 def start_hosts(machines, vendor):
@@ -154,11 +147,3 @@ def test_long_examples_are_selected_without_a_vote_until_release_0_5_is_upgraded
                 assert mesh.run("ee0ab4a", "-m", "meshnode", "demos", "verify", "demos.json").wait() == 0
     assert [(one["decided"], len(one["demos"])) for one in found.values()] == [("mesh", 4), ("local", 4)]
     assert "n0 must be upgraded" in found["long.json"]["reason"]
-
-
-def start(mesh, releases):
-    nodes, options = [], ("--app", "colors:app", "--workers", "1", "--gossip-profile", "lan")
-    for number, release in enumerate(releases):
-        nodes.append(mesh.start(release, f"n{number}", *(one["gossip"] for one in nodes[:1]), options=options))
-    wait_until(lambda: all(len(get(one["http"], "/programs")[0]["nodes"]) == len(nodes) for one in nodes), "programs")
-    return nodes

@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 
+from tests.acceptance.user_machines import home_of
 from tests.e2e.conftest import Cluster, RunningNode, get
 from tests.e2e.conftest import cluster as cluster
 from tests.meshnode.models.stub import Stub, completion, whole
@@ -37,12 +38,6 @@ def open_gate(folder: Path, rows: int) -> None:
 
 def calls_in(folder: Path) -> Counter[int]:
     return Counter(map(int, (folder / "calls").read_text().split()))
-
-
-def home_of(folder: Path, host: str) -> dict[str, str]:
-    home = folder / f"home-{host}"
-    home.mkdir(exist_ok=True)
-    return {"HOME": str(home), "XDG_STATE_HOME": str(home / "state"), "MESHNODE_RUNS": "", "GATE_FOLDER": str(folder)}
 
 
 def test_20000_rows_survive_a_kill_a_partition_and_a_blackout(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

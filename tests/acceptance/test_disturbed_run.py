@@ -13,7 +13,7 @@ import pytest
 import meshnode
 from meshnode.models.limits.spend_records import GetSpend
 from meshnode.models.limits.spend_replication import CombinedSpend
-from tests.acceptance.test_detached_runs import home_of
+from tests.acceptance.user_machines import home_of
 from tests.e2e.conftest import Cluster, RunningNode, get
 from tests.e2e.conftest import cluster as cluster
 from tests.meshnode.models.stub import RecordedRequest, Stub, Write, completion, silence, whole

@@ -11,7 +11,6 @@ from importlib.metadata import version
 
 import pytest
 
-from tests.acceptance.browser.test_page import browser, complaints, page  # noqa: F401 - fixtures
 from tests.e2e.conftest import Cluster
 
 #: DSPy 3.4 returns only a response's text, without its upstream model or the finish reason of a cached one.
@@ -183,7 +182,7 @@ def test_mesh_evaluate_stores_a_run(mesh):
     assert mesh.json("runs", "show", "notebook", "--rows")[0]["feedback"] == "seen"
 
 
-def test_the_dashboard_plots_cost_and_shows_what_differed(mesh, page, complaints):  # noqa: F811
+def test_the_dashboard_plots_cost_and_shows_what_differed(mesh, page, complaints):
     from playwright.sync_api import expect
 
     flags = ("--model", "small", "--model", "big", "--metric", "judge", "--name", "plot")
@@ -205,7 +204,7 @@ def test_the_dashboard_plots_cost_and_shows_what_differed(mesh, page, complaints
     assert not complaints
 
 
-def test_a_resume_after_a_push_of_other_data_is_mixed(mesh, page):  # noqa: F811
+def test_a_resume_after_a_push_of_other_data_is_mixed(mesh, page):
     from playwright.sync_api import expect
 
     folder = mesh.folder / "app"

@@ -6,8 +6,7 @@ import shutil
 import pytest
 
 from benchmarks.jobs import model
-from tests.acceptance.test_jobs import Laptop
-from tests.acceptance.test_jobs import vendor as vendor
+from tests.acceptance.user_machines import Laptop
 from tests.e2e.conftest import cluster as cluster
 from tests.e2e.conftest import get, processes_with
 from tests.support.ports import free_base

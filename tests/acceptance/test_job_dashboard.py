@@ -10,11 +10,10 @@ from pathlib import Path
 import pytest
 
 from meshnode.cluster.security.keyfile import KeyFile, make_key, save_keys
-from tests.acceptance.browser.test_page import browser, complaints, page  # noqa: F401 - fixtures
-from tests.acceptance.test_optimize_job import with_signal
+from tests.acceptance.job_scripts import with_signal
 from tests.docs import readme_tour
 from tests.e2e.conftest import cluster  # noqa: F401 - fixture
-from tests.meshnode.jobs.test_replay_of_scripts import ASK
+from tests.meshnode.jobs.scripts import ASK_FOR_TEXT
 from tests.support.commands import ROOT
 
 MARKUP = "<img src=x onerror=alert(1)>"
@@ -124,7 +123,8 @@ def test_a_job_that_diverges_shows_its_first_new_request(vendor, cluster, page, 
 
     (project := tmp_path / "project").mkdir()
     (project / "job.py").write_text(
-        ASK.replace("small", "gpt-4o-mini") + "import sys, time\nask(f'At {time.time()}')\nask(f'Say {sys.argv[1]}')"
+        ASK_FOR_TEXT.replace("small", "gpt-4o-mini")
+        + "import sys, time\nask(f'At {time.time()}')\nask(f'Say {sys.argv[1]}')"
     )
     save_keys(key := tmp_path / "mesh.key", KeyFile((make_key(),)))
     cluster.environment |= {"OPENAI_API_KEY": "made-up-key", "OPENAI_BASE_URL": vendor}
@@ -171,7 +171,7 @@ def test_a_job_is_resumed_and_cancelled_from_its_page_with_the_token(vendor, clu
 
     (project := tmp_path / "project").mkdir()
     script = f"print('needle {MARKUP}')\nprint('hay\\n' * 200_000)\nask('hello')\nimport time\ntime.sleep(600)"
-    (project / "job.py").write_text(ASK.replace("small", "gpt-4o-mini") + script)
+    (project / "job.py").write_text(ASK_FOR_TEXT.replace("small", "gpt-4o-mini") + script)
     save_keys(key := tmp_path / "mesh.key", KeyFile((make_key(),)))
     cluster.environment |= {"OPENAI_API_KEY": "made-up-key", "OPENAI_BASE_URL": vendor}
     flags = ("--mesh-key", str(key), "--accept-apps", str(tmp_path / "apps"), "--provider", "openai")

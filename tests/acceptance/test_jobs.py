@@ -4,50 +4,22 @@ import json
 import re
 import shutil
 import signal
-import subprocess
-import sys
 from pathlib import Path
 
 import psutil
 import pytest
 
 from benchmarks.jobs import model
+from tests.acceptance.user_machines import Laptop
 from tests.e2e.conftest import cluster as cluster
 from tests.e2e.conftest import get, processes_with
-from tests.support.commands import COMMANDS, ROOT
+from tests.support.commands import COMMANDS
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.timeout(900)
 
 THREADS = 8  # the script's, and so the most requests in flight
 WRITE_SCORE = """print('{"f1": 0.875}', file=open('score.json', 'w'))\n"""
-
-
-@pytest.fixture
-def vendor():
-    command = [sys.executable, "-m", model.__name__, "0.1"]
-    with subprocess.Popen(command, cwd=ROOT, stdout=subprocess.PIPE, text=True) as server:
-        try:
-            yield server.stdout.readline().strip()
-        finally:
-            server.kill()
-
-
-class Laptop:
-    """Runs commands in a project folder, with an empty home and no node."""
-
-    def __init__(self, cluster, *flags):
-        self.folder, self.flags = cluster.folder / "project", flags
-        self.folder.mkdir()
-        home = cluster.folder / "laptop"
-        self.environment = cluster.environment | {"MESHNODE_RUNTIME_DIR": str(home / "run"), "MESHNODE_RUNS": ""}
-        self.environment |= {"HOME": str(home), "XDG_STATE_HOME": str(home / "state")}
-
-    def __call__(self, command, *arguments, code=0):
-        words = [*command.split(), *self.flags, *arguments]
-        done = COMMANDS.run(*words, env=self.environment, cwd=self.folder, timeout_s=600)
-        assert done.returncode == code, done.stdout + done.stderr
-        return done
 
 
 def test_a_gepa_script_survives_its_host_and_a_bug_in_its_last_line(cluster, vendor, tmp_path):

@@ -3,19 +3,16 @@
 from __future__ import annotations
 
 import json
-import os
 import re
 import shutil
-import signal
 import subprocess
 import sys
-from collections.abc import Iterator
-from contextlib import suppress
 from pathlib import Path
 
 import pytest
 
 from meshnode.cli.setup.commands import down, up
+from tests.acceptance.user_machines import Machine, kill_nodes
 from tests.compatibility.releases import code_of
 from tests.e2e.conftest import PATIENCE_S, processes_with
 from tests.meshnode.cli.setup.conftest import home as home
@@ -24,43 +21,6 @@ from tests.support.ports import free_base
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.timeout(900)
-
-
-class Machine:
-    def __init__(self, home: Path) -> None:
-        self.home, self.flags = home, f"--name {home.name} --port {free_base()}"
-        (home / "run").mkdir(parents=True)
-        inherited = {name: value for name, value in os.environ.items() if not name.startswith("XDG_")}
-        self.environment = inherited | {"HOME": str(home), "XDG_RUNTIME_DIR": str(home / "run")}
-        self.environment |= {"PYTHONPATH": str(ROOT), "MESHNODE_BIND": "127.0.0.1", "MESHNODE_RUNTIME_DIR": ""}
-
-    def __call__(self, line: str, *, code: int = 0) -> str:
-        """Run a command, and return its stdout followed by its stderr."""
-        done = COMMANDS.run(*line.split(), env=self.environment, cwd=self.home, timeout_s=2 * PATIENCE_S)
-        assert done.returncode == code, done.stdout + done.stderr
-        errors = [one for one in done.stderr.splitlines() if not one.startswith("warning: ")]
-        assert not code or len(errors) == 1, done.stderr
-        return done.stdout + done.stderr
-
-    def json(self, line: str):
-        return json.loads(self(f"{line} --json").splitlines()[0])
-
-    def alive(self) -> list[str]:
-        return [one["name"] for one in self.json("members") if one["state"] == "alive"]
-
-
-def kill_nodes(home: Path) -> None:
-    for pid in processes_with("HOME", str(home)):
-        with suppress(ProcessLookupError):
-            os.kill(pid, signal.SIGKILL)
-
-
-@pytest.fixture
-def machines(tmp_path: Path) -> Iterator[list[Machine]]:
-    created = [Machine(tmp_path / name) for name in ("server", "box", "laptop")]
-    yield created
-    for machine in created:
-        kill_nodes(machine.home)
 
 
 def test_machines_join_restart_rotate_the_key_and_leave(machines: list[Machine]) -> None:

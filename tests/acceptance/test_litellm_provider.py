@@ -11,9 +11,9 @@ from meshnode.core.config.models import ModelSettings
 from meshnode.errors import ConfigError, InvalidInput, RemoteError
 from meshnode.models.endpoints.api_fallback import backend_of
 from meshnode.models.providers import provider_of
+from tests.meshnode.models.provider_calls import call, read_events
 from tests.meshnode.models.stub import Stub, chunk, events, whole
-from tests.meshnode.models.test_providers import call, read_events
-from tests.meshnode.models.translation.test_streams import STREAMS, accumulate
+from tests.meshnode.models.translation.vendor_streams import STREAMS, accumulate
 
 # LiteLLM's connections and tasks belong to one event loop, and its warnings are not ours to fix.
 pytestmark = [pytest.mark.asyncio(loop_scope="module"), pytest.mark.filterwarnings("ignore")]

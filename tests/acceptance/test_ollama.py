@@ -11,7 +11,7 @@ from examples import ollama
 from meshnode import Config
 from meshnode.models.endpoints import discovery
 from meshnode.node.blocking.client import BlockingMesh
-from tests.acceptance.test_jobs import Laptop
+from tests.acceptance.user_machines import Laptop
 from tests.e2e.conftest import cluster as cluster
 from tests.e2e.conftest import get
 from tests.support.internals import node_behind

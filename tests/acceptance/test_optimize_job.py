@@ -6,10 +6,11 @@ import random
 import pytest
 
 from benchmarks.jobs import model
-from tests.acceptance.test_replay import KILL_AFTER, vendor_job  # noqa: F401 - fixture
+from tests.acceptance.job_scripts import KILL_AFTER, with_signal
 from tests.docs.readme_tour import OPTIMIZE, SCRIPT
 from tests.meshnode.conftest import nodes  # noqa: F401 - fixture
 from tests.meshnode.jobs.replay.conftest import job  # noqa: F401 - fixture
+from tests.meshnode.jobs.replay.conftest import vendor_job as vendor_job
 from tests.meshnode.models.stub import whole
 from tests.support.waiting import until
 
@@ -20,12 +21,7 @@ train = [dspy.Example(ticket=f"No. {n}", answer=("billing", "sales")[n % 2]).wit
 """
 
 
-def with_signal(script):
-    """Reward a letter in the mock model's clue. It never gets a label right, which would stop the search."""
-    return script.replace("dspy.evaluate.answer_exact_match", "lambda _, prediction: 'a' in prediction.answer[14:26]")
-
-
-async def test_a_killed_search_pays_only_for_requests_in_flight(vendor_job):  # noqa: F811
+async def test_a_killed_search_pays_only_for_requests_in_flight(vendor_job):
     async def respond(request, write):
         await asyncio.sleep(random.random() * 0.02)
         await whole(200, model.response_to(request.path, request.json))(request, write)

@@ -6,7 +6,7 @@ import subprocess
 from pathlib import Path
 
 from meshnode.cluster.security.keyfile import KeyFile, make_key, save_keys
-from tests.compatibility.test_upgrade import Mesh
+from tests.compatibility.mixed_mesh import Mesh
 from tests.e2e.conftest import get
 from tests.support.waiting import wait_until
 

@@ -14,15 +14,16 @@ from benchmarks.jobs import model
 from meshnode.core.config.vendors import VENDORS
 from meshnode.models.limits.run_budget import budget_limit
 from meshnode.models.limits.set_limit import commit_limit
+from tests.acceptance.job_scripts import KILL_AFTER
 from tests.meshnode.conftest import nodes  # noqa: F401 - fixture
 from tests.meshnode.gateway.vendors import TEXT, vendor_response
 from tests.meshnode.jobs.replay.conftest import RUN, Job, job  # noqa: F401 - fixture
+from tests.meshnode.jobs.replay.conftest import vendor_job as vendor_job
 from tests.meshnode.models.stub import RecordedRequest, Write, events, whole
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.timeout(600)  # each script imports several SDKs, which is slow under load
 
-KILL_AFTER = 100
 # The scripts import LiteLLM first: DSPy 3.4 imports it and the OpenAI SDK lazily, which can break later imports.
 # Its threads can also see them half imported.
 PRELOAD = "import litellm, openai\n" if version("dspy").startswith("3.4.") else ""
@@ -104,15 +105,6 @@ async def tasks():
 threads = [list(ThreadPoolExecutor(8).map(in_thread, [kind] * 8, range(8))) for kind in kinds]
 print(json.dumps(threads + asyncio.run(tasks())))
 """
-
-
-@pytest.fixture
-async def vendor_job(job: Job, nodes, monkeypatch: pytest.MonkeyPatch) -> Job:  # noqa: F811
-    """A job whose mesh has another node, which offers OpenAI's and Anthropic's models."""
-    for name in ("OPENAI", "ANTHROPIC"):
-        monkeypatch.setenv(f"{name}_API_KEY", f"made-up-{name}-key")
-    await nodes.start("b", models={name: {"base": job.server.base} for name in ("openai/*", "anthropic/*")})
-    return job
 
 
 async def test_clients_reach_the_gateway_unchanged_and_replay(vendor_job: Job) -> None:

@@ -2,8 +2,8 @@
 
 import pytest
 
+from tests.compatibility.mixed_mesh import Mesh
 from tests.compatibility.releases import RELEASES
-from tests.compatibility.test_upgrade import Mesh
 from tests.e2e.conftest import get
 from tests.support.waiting import wait_until
 

@@ -7,8 +7,8 @@ from contextlib import closing
 import pytest
 
 import meshnode
+from tests.compatibility.mixed_mesh import Mesh
 from tests.compatibility.releases import HERE, RELEASES
-from tests.compatibility.test_upgrade import Mesh
 from tests.e2e.conftest import get
 from tests.support.waiting import have_voters, wait_until
 

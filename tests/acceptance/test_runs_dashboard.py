@@ -8,7 +8,6 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import pytest
 
-from tests.acceptance.browser.test_page import browser, complaints, page  # noqa: F401 - fixtures
 from tests.e2e.conftest import cluster  # noqa: F401 - fixture
 
 APP = "tests.acceptance.labeling_app:app"

@@ -13,8 +13,8 @@ from pathlib import Path
 import pytest
 
 from meshnode.optimization.data_split import Inputs, take_test
-from tests.acceptance.test_demo_selection import start
-from tests.compatibility.test_upgrade import Mesh
+from tests.acceptance.demo_project import start
+from tests.compatibility.mixed_mesh import Mesh
 from tests.meshnode.integrations.dspy.model import Model
 from tests.support.commands import COMMANDS
 

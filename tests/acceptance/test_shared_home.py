@@ -6,7 +6,6 @@ import sys
 
 import pytest
 
-from tests.acceptance.test_joining import machines as machines
 from tests.support.ports import free_base
 from tests.support.waiting import wait_until
 

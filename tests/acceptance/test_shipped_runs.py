@@ -9,7 +9,6 @@ from contextlib import closing
 import pytest
 
 from benchmarks.jobs import model
-from tests.acceptance.test_jobs import vendor as vendor
 from tests.e2e.conftest import COMMANDS, Cluster, get
 from tests.meshnode.shipping.wheels import local_index, write_files
 from tests.support.waiting import wait_until

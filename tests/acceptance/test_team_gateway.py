@@ -17,9 +17,9 @@ from pathlib import Path
 import httpx
 import pytest
 
-from tests.acceptance.browser.test_page import PATIENCE_MS, chromium
+from tests.acceptance.browser.dashboard import PATIENCE_MS, chromium
 from tests.e2e.conftest import ROOT, Cluster
-from tests.meshnode.gateway.test_personal_keys import CHAT, Team
+from tests.meshnode.gateway.team import CHAT, Team
 from tests.meshnode.models.stub import Stub, chunk
 from tests.support.certificates import write_certificate
 from tests.support.ports import free_base

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import shutil
 
-from tests.acceptance.test_joining import Machine
-from tests.acceptance.test_joining import machines as machines
+from tests.acceptance.user_machines import Machine
 from tests.support.waiting import wait_until
 
 

@@ -7,7 +7,7 @@ from threading import Thread
 
 import pytest
 
-from tests.compatibility.test_upgrade import Mesh
+from tests.compatibility.mixed_mesh import Mesh
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.timeout(600)  # starts several processes in sequence, which is slow under load

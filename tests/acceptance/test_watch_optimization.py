@@ -9,8 +9,7 @@ from contextlib import contextmanager
 
 import pytest
 
-from tests.acceptance.browser.test_page import browser, complaints, page  # noqa: F401 - fixtures
-from tests.acceptance.browser.test_runs_page import HeldDictionary
+from tests.acceptance.browser.held_dictionary import HeldDictionary
 from tests.e2e.conftest import Cluster
 from tests.meshnode.optimization.reflective.model import words
 from tests.support.commands import ROOT
@@ -82,7 +81,7 @@ def in_terminal(cluster, *arguments):
         os.close(ours)
 
 
-def test_a_detached_gepa_run_shows_a_diff_for_each_predictor(cluster, model, page, complaints):  # noqa: F811
+def test_a_detached_gepa_run_shows_a_diff_for_each_predictor(cluster, model, page, complaints):
     from playwright.sync_api import expect
 
     options = ("--metric", "by_step", "--strategy", "gepa", "--detach")
@@ -100,7 +99,7 @@ def test_a_detached_gepa_run_shows_a_diff_for_each_predictor(cluster, model, pag
     assert complaints == []
 
 
-def test_an_attached_run_shows_its_models_and_their_cost(cluster, model, page, complaints):  # noqa: F811
+def test_an_attached_run_shows_its_models_and_their_cost(cluster, model, page, complaints):
     from playwright.sync_api import expect
 
     listed = cluster.folder / "instructions.txt"

@@ -8,7 +8,7 @@ import pytest
 from consensus.machines import formats
 from consensus.machines.runs import ClaimRun, ControlRun, Copy, CreateRun, ReportRun, RunSpec
 from meshnode import Config, Node
-from tests.compatibility.test_upgrade import Mesh
+from tests.compatibility.mixed_mesh import Mesh
 from tests.e2e.conftest import get
 from tests.support.waiting import until
 

@@ -5,7 +5,7 @@ from contextlib import closing
 
 import pytest
 
-from tests.compatibility.test_upgrade import Mesh
+from tests.compatibility.mixed_mesh import Mesh
 from tests.e2e.conftest import get
 from tests.support.waiting import have_voters, wait_until
 

@@ -10,8 +10,8 @@ import signal
 import pytest
 
 from meshnode.testing.processes import is_alive, send_signal
+from tests.compatibility.mixed_mesh import Mesh
 from tests.compatibility.releases import RELEASES
-from tests.compatibility.test_upgrade import Mesh
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]

@@ -10,8 +10,8 @@ from consensus.machines.sessions import Start
 from consensus.machines.values import Declaration
 from consensus.machines.variables import Register, Set, fenced
 from meshnode import Config, Node, SessionEnded
+from tests.compatibility.mixed_mesh import Mesh
 from tests.compatibility.releases import RELEASES
-from tests.compatibility.test_upgrade import Mesh
 from tests.e2e.conftest import get
 
 pytestmark = pytest.mark.slow

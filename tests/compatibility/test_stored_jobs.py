@@ -13,9 +13,9 @@ from meshnode.cli.runs.commands import unpack
 from meshnode.core.host.saved_mesh import DIRECTORY_VARIABLE, load_saved_mesh
 from tests.compatibility.jobs_store import SAVED_KEYS, content_of, host_in
 from tests.compatibility.releases import RELEASES, code_of, copy_of, load_runs
-from tests.meshnode.storage.test_chunks import DATA, put
-from tests.meshnode.storage.test_chunks import store as store
-from tests.meshnode.storage.test_chunks import url as url
+from tests.meshnode.storage.chunked_runs import DATA, put
+from tests.meshnode.storage.conftest import store as store
+from tests.meshnode.storage.conftest import url as url
 
 pytestmark = [pytest.mark.parametrize("release", RELEASES[RELEASES.index("131c1e1") :]), pytest.mark.slow]
 

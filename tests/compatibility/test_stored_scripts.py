@@ -19,7 +19,7 @@ from tests.compatibility.scripts_store import (
     rounds_of,
     run_exec,
 )
-from tests.meshnode.storage.test_chunks import url as url
+from tests.meshnode.storage.conftest import url as url
 
 pytestmark = [pytest.mark.parametrize("release", RELEASES[RELEASES.index("c9ffd42") :]), pytest.mark.sweep]
 

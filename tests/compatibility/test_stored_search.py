@@ -6,9 +6,9 @@ from contextlib import closing
 
 import pytest
 
-from tests.acceptance.test_demo_selection import write_project
+from tests.acceptance.demo_project import write_project
+from tests.compatibility.mixed_mesh import Mesh
 from tests.compatibility.releases import code_of
-from tests.compatibility.test_upgrade import Mesh
 
 
 @pytest.mark.slow

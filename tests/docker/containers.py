@@ -117,3 +117,14 @@ def nodes_of(cluster: Cluster, engine: DockerClient) -> list[Node]:
     """The containers of a cluster, for the faults and checks that `Cluster` does not offer."""
     project, containers = cluster._hosts.project, engine.client.containers
     return [Node(name, containers.get(project.container(name)), cluster._token) for name in cluster.names]
+
+
+def left_of(engine: DockerClient, project: str) -> tuple[list[Any], list[Any], list[Any]]:
+    """A project's containers, networks and volumes."""
+    its = {"label": f"com.docker.compose.project={project}"}
+    client = engine.client
+    return (
+        client.containers.list(all=True, filters=its),
+        client.networks.list(filters=its),
+        client.volumes.list(filters=its),
+    )

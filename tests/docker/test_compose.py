@@ -7,13 +7,12 @@ import secrets
 import subprocess
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import Any
 
 import pytest
 from testcontainers.core.docker_client import DockerClient
 
 from tests.docker.conftest import ROOT, lacking
-from tests.docker.containers import TOKEN, Node, new_key
+from tests.docker.containers import TOKEN, Node, left_of, new_key
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.docker, pytest.mark.timeout(1200)]
@@ -61,17 +60,6 @@ def compose(engine: DockerClient, project: str, tmp_path: Path) -> Iterator[Comp
             container.remove(force=True, v=True)
         for resource in (*networks, *volumes):
             resource.remove()
-
-
-def left_of(engine: DockerClient, project: str) -> tuple[list[Any], list[Any], list[Any]]:
-    """A project's containers, networks and volumes."""
-    its = {"label": f"com.docker.compose.project={project}"}
-    client = engine.client
-    return (
-        client.containers.list(all=True, filters=its),
-        client.networks.list(filters=its),
-        client.volumes.list(filters=its),
-    )
 
 
 def test_the_file_is_valid_with_all_its_profiles(engine: DockerClient, compose: Compose) -> None:

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.docker.test_compose import left_of
+from tests.docker.containers import left_of
 from tests.docs.readme_tour import IN_DOCKER, Shell, take_the_tour
 from tests.support.ports import free_base
 from tests.support.waiting import wait_until

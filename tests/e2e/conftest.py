@@ -18,6 +18,7 @@ from typing import Any
 
 import pytest
 
+from tests.e2e.laptop import Laptop
 from tests.support.commands import COMMANDS, Process
 from tests.support.commands import ROOT as ROOT
 from tests.support.waiting import have_voters, wait_until
@@ -245,3 +246,11 @@ def cluster(tmp_path: Path) -> Iterator[Cluster]:
         yield cluster
     finally:
         cluster.close()
+
+
+@pytest.fixture
+def laptop(tmp_path):
+    laptop = Laptop(tmp_path)
+    yield laptop
+    laptop("down", code=None)
+    laptop("cluster down")

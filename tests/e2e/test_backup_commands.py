@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-from tests.acceptance.test_joining import machines as machines
+from tests.acceptance.conftest import machines as machines
 from tests.e2e.conftest import PATIENCE_S
 from tests.support.commands import COMMANDS
 from tests.support.waiting import wait_until

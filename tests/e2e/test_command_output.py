@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from tests.e2e.test_continuations import user as user
+from tests.e2e.paying_user import user as user
 
 MISTYPED = {
     "vars get warmht": "warmth",

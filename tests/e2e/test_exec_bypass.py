@@ -2,9 +2,7 @@
 
 import pytest
 
-from tests.e2e import test_exec_without_hooks
-
-user = test_exec_without_hooks.user
+from tests.e2e.proxied_user import user as user
 
 SERVER = """
 import _socket, socket

@@ -1,10 +1,8 @@
 """The cluster of `meshnode cluster up` is a whole mesh, which commands and scripts find alike."""
 
 import asyncio
-import json
 import os
 import signal
-import subprocess
 import sys
 from pathlib import Path
 
@@ -12,13 +10,11 @@ import pytest
 
 from meshnode.core.host.node_registry import process_start
 from meshnode.testing.processes import spawn_node, wait_ready
-from tests.meshnode.cli.command import CommandLine
+from tests.e2e.laptop import ONE_NODE
 from tests.meshnode.models.stub import Stub, chat_handler, silence
-from tests.support.commands import COMMANDS
 from tests.support.ports import free_base
 from tests.support.waiting import until, wait_until
 
-ONE_NODE = "cluster up -n 1"
 HI = "messages=[{'role': 'user', 'content': 'hi'}]"
 APP = """\
 import meshnode
@@ -27,48 +23,10 @@ app.program("ask")(lambda: lambda inputs, session: {"answer": session.models.cha
 """
 
 
-class Laptop:
-    def __init__(self, home):
-        self.home = home
-        inherited = CommandLine(home).environment
-        self.environment = {name: inherited[name] for name in inherited if not name.startswith(("OPENAI_", "DSPY_"))}
-        self.environment |= {"MESHNODE_DISCOVER_MODELS": "false", "LITELLM_LOCAL_MODEL_COST_MAP": "True"}
-
-    def __call__(self, line, code=0, folder=None, **variables):
-        done = COMMANDS.run(*line.split(), env=self.environment | variables, cwd=folder or self.home, timeout_s=150)
-        assert code in (None, done.returncode), done.stdout + done.stderr
-        return done
-
-    def json(self, line):
-        return json.loads(self(f"{line} --json").stdout)
-
-    def python(self, code):
-        command = [sys.executable, "-c", f"import meshnode\n{code}"]
-        done = subprocess.run(command, env=self.environment, cwd=self.home, capture_output=True, text=True, timeout=150)
-        assert done.returncode == 0, done.stderr
-        return done
-
-    def connect(self, arguments=""):
-        """Return the variables that a script sees, and its warnings."""
-        done = self.python(f"with meshnode.connect({arguments}) as mesh: print(*mesh.variables.all())")
-        return done.stdout.split(), done.stderr
-
-    def record(self):
-        return json.loads((self.home / "run/cluster.json").read_text())
-
-
 def kill(*processes):
     for process in processes:
         os.kill(process["pid"], signal.SIGKILL)
     wait_until(lambda: not any(process_start(one["pid"]) for one in processes), "the processes to end")
-
-
-@pytest.fixture
-def laptop(tmp_path):
-    laptop = Laptop(tmp_path)
-    yield laptop
-    laptop("down", code=None)
-    laptop("cluster down")
 
 
 def test_first_mistakes_get_advice(laptop):

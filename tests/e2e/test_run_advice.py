@@ -5,10 +5,8 @@ import re
 
 import pytest
 
-from tests.e2e.test_local_cluster import ONE_NODE, laptop
+from tests.e2e.laptop import ONE_NODE
 from tests.support.waiting import wait_until
-
-__all__ = ["laptop"]
 
 APP = """\
 import dspy, meshnode

@@ -11,7 +11,9 @@ import meshnode
 from meshnode.cli.connection.http_client import get
 from meshnode.core.host import node_registry
 from meshnode.evaluation.datasets import DataWarning
-from tests.acceptance.browser.test_page import browser, complaints, page  # noqa: F401 - fixtures
+from tests.acceptance.conftest import browser as browser
+from tests.acceptance.conftest import complaints as complaints
+from tests.acceptance.conftest import page as page
 from tests.e2e.conftest import PATIENCE_S, ROOT, Cluster
 from tests.support.commands import COMMANDS
 from tests.support.waiting import wait_until
@@ -135,7 +137,7 @@ def test_a_rescored_run_and_the_variants_of_a_race(mesh, name, tmp_path):
 
 
 @pytest.mark.slow
-def test_the_dashboard(mesh, page, tmp_path):  # noqa: F811
+def test_the_dashboard(mesh, page, tmp_path):
     from playwright.sync_api import expect
 
     (tmp_path / "script.py").write_text("")

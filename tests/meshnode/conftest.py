@@ -1,7 +1,9 @@
-"""Fixtures for in-process nodes and a Redis server."""
+"""Fixtures for in-process nodes, a Redis server and a small disk."""
 
 from __future__ import annotations
 
+import shutil
+import subprocess
 from collections.abc import AsyncIterator, Iterator
 
 import pytest
@@ -28,3 +30,14 @@ async def nodes() -> AsyncIterator[Nodes]:
         yield nodes
     finally:
         await nodes.close()
+
+
+@pytest.fixture
+def disk(tmp_path):
+    folder = tmp_path / "disk"
+    folder.mkdir()
+    mount = ["mount", "-t", "tmpfs", "-o", "size=24m,mode=700", "small", folder]
+    if not shutil.which("mount") or subprocess.run(mount, capture_output=True, check=False).returncode:
+        pytest.skip("mounting a small disk needs root")
+    yield folder
+    subprocess.run(["umount", "--lazy", folder], check=True)

@@ -105,3 +105,16 @@ def push_update(page: Page, sections: dict[str, Any]) -> None:
     """Push an update to the open dashboard, and wait until it is drawn."""
     page.evaluate("sections => take(sections)", sections)
     page.wait_for_function("!frame")
+
+
+OFFER = {
+    "model": "small",
+    "node_id": "alpha",
+    "state": "ok",
+    "in_flight": 0,
+    "places": 4,
+    "first_token_ms": 0,
+    "tokens_s": 0,
+    "answered": 0,
+    "failed": 0,
+}

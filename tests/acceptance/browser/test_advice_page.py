@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from meshnode.node.controllers.decision_log import Decision, DecisionLog
-from tests.acceptance.browser.test_page import PATIENCE_MS, browser, complaints, open_dashboard, page  # noqa: F401 - fixtures
+from tests.acceptance.browser.dashboard import PATIENCE_MS, open_dashboard
 from tests.e2e.conftest import Cluster
 
 if TYPE_CHECKING:
@@ -19,9 +19,9 @@ pytestmark = pytest.mark.xdist_group("advice page")
 
 
 def test_dashboard_shows_decisions_with_reasons_and_effects(
-    page: Page,  # noqa: F811 - the fixture
+    page: Page,
     cluster: Cluster,
-    complaints: list[str],  # noqa: F811
+    complaints: list[str],
     tmp_path: Path,
 ) -> None:
     from playwright.sync_api import expect

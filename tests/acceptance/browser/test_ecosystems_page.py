@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from tests.acceptance.browser.test_page import PATIENCE_MS, browser, complaints, open_dashboard, page  # noqa: F401 - fixtures
+from tests.acceptance.browser.dashboard import PATIENCE_MS, open_dashboard
 from tests.e2e.conftest import Cluster
 
 if TYPE_CHECKING:
@@ -16,8 +16,8 @@ pytestmark = pytest.mark.xdist_group("ecosystems page")
 
 
 def test_roles_are_shown_and_restarted_with_the_token(
-    page: Page,  # noqa: F811
-    complaints: list[str],  # noqa: F811
+    page: Page,
+    complaints: list[str],
     cluster: Cluster,
 ) -> None:
     from playwright.sync_api import expect

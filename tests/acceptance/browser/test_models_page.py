@@ -13,7 +13,6 @@ import pytest
 
 from meshnode import Config
 from meshnode.node.blocking.client import BlockingMesh
-from tests.acceptance.browser.test_page import browser, complaints, page  # noqa: F401 - fixtures
 from tests.e2e.conftest import PATIENCE_S, wait_until
 from tests.meshnode.models.stub import RecordedRequest, Stub, Write, streamed
 from tests.support.commands import COMMANDS, ROOT
@@ -68,7 +67,7 @@ def server() -> Iterator[PausingModelServer]:
 
 
 @pytest.fixture(scope="module")
-def asking(browser: object, server: PausingModelServer) -> Iterator[BlockingMesh]:  # noqa: F811
+def asking(browser: object, server: PausingModelServer) -> Iterator[BlockingMesh]:
     """A node without local models. Depends on `browser` so that a skipped test starts no nodes."""
     models = {"small": {"base": server.stub.base, "parallel": 4}}
     with (
@@ -82,8 +81,8 @@ def asking(browser: object, server: PausingModelServer) -> Iterator[BlockingMesh
 def test_a_model_is_tried_from_the_page(
     asking: BlockingMesh,
     server: PausingModelServer,
-    page: Page,  # noqa: F811
-    complaints: list[str],  # noqa: F811
+    page: Page,
+    complaints: list[str],
 ) -> None:
     from playwright.sync_api import expect
 

@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.acceptance.browser.page_alone import listed_run, member, node_status, push_update, show
-from tests.acceptance.browser.test_page import browser, complaints, page  # noqa: F401 - fixtures
-from tests.acceptance.browser.test_page_alone import OFFER
+from tests.acceptance.browser.page_alone import OFFER, listed_run, member, node_status, push_update, show
 
 ALONE = {"members": [member("alpha")], "node:alpha": node_status("alpha", 1)}
 JOB = {
@@ -16,14 +14,14 @@ JOB = {
 }  # fmt: skip
 
 
-def headings(page):  # noqa: F811
+def headings(page):
     return page.locator("main h2:visible")
 
 
 @pytest.mark.parametrize(
     ("path", "shown"), [("/", ["Nothing has run yet"]), ("/mesh", ["Mesh", "Consensus", "Members"])]
 )
-def test_empty_panels_are_hidden(page, complaints, path, shown):  # noqa: F811
+def test_empty_panels_are_hidden(page, complaints, path, shown):
     from playwright.sync_api import expect
 
     show(page, ALONE, path=path)
@@ -31,7 +29,7 @@ def test_empty_panels_are_hidden(page, complaints, path, shown):  # noqa: F811
     assert complaints == []
 
 
-def test_work_comes_before_models_and_budgets(page, complaints):  # noqa: F811
+def test_work_comes_before_models_and_budgets(page, complaints):
     from playwright.sync_api import expect
 
     runs = [
@@ -58,7 +56,7 @@ def test_work_comes_before_models_and_budgets(page, complaints):  # noqa: F811
     assert complaints == []
 
 
-def test_a_lost_quorum_is_reported_on_the_first_page(page):  # noqa: F811
+def test_a_lost_quorum_is_reported_on_the_first_page(page):
     from playwright.sync_api import expect
 
     show(page, ALONE)
@@ -69,7 +67,7 @@ def test_a_lost_quorum_is_reported_on_the_first_page(page):  # noqa: F811
     expect(page.locator("#mesh-trouble")).to_contain_text("beta is down")
 
 
-def test_charts_have_axes(page, complaints):  # noqa: F811
+def test_charts_have_axes(page, complaints):
     from playwright.sync_api import expect
 
     show(page, ALONE, path="/mesh")
@@ -86,7 +84,7 @@ def test_charts_have_axes(page, complaints):  # noqa: F811
     assert complaints == []
 
 
-def test_ended_work_leaves_the_first_panel_and_every_spend_row_has_a_name(page, complaints):  # noqa: F811
+def test_ended_work_leaves_the_first_panel_and_every_spend_row_has_a_name(page, complaints):
     from playwright.sync_api import expect
 
     interrupted = {"model": "", "usd": 0, "unconfirmed_usd": 2, "calls": 0, "unpriced_calls": 0}

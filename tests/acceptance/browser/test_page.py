@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import os
 import re
-import shutil
 from collections.abc import Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -12,42 +10,17 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 import meshnode
-from tests.e2e.conftest import Cluster, RunningNode, get
+from tests.acceptance.browser.dashboard import PATIENCE_MS, open_dashboard, value_of
+from tests.e2e.conftest import Cluster, get
 from tests.support.waiting import wait_until
 
 if TYPE_CHECKING:
     from playwright.sync_api import Browser, Page
 
-PATIENCE_MS = 150_000
 MANY_NODES = Path(__file__).with_name("many_nodes.js").read_text()
 
 # These tests share one mesh and the last is destructive, so they run in order on one worker.
 pytestmark = pytest.mark.xdist_group("page")
-
-
-def chromium() -> str:
-    """The browser's path. CI must have one; elsewhere the tests are skipped and say why."""
-    pytest.importorskip("playwright.sync_api", reason="playwright is not installed: pip install -e '.[dev]'")
-    # The headless shell has the same engine, but does not build a browser window for each page.
-    path = shutil.which("chromium-headless-shell") or shutil.which("chromium") or shutil.which("google-chrome")
-    if path is None:
-        reason = "no chromium here: apt-get install chromium-headless-shell"
-        if os.environ.get("CI") == "true":
-            pytest.fail(reason)
-        pytest.skip(reason)
-    return path
-
-
-@pytest.fixture(scope="module")
-def browser() -> Iterator[Browser]:
-    path = chromium()
-    from playwright.sync_api import expect, sync_playwright
-
-    expect.set_options(timeout=PATIENCE_MS)
-    with sync_playwright() as playwright:
-        browser = playwright.chromium.launch(executable_path=path, args=["--no-sandbox", "--disable-gpu"])
-        yield browser
-        browser.close()
 
 
 @pytest.fixture(scope="module")
@@ -63,33 +36,8 @@ def mesh(tmp_path_factory: pytest.TempPathFactory, browser: Browser) -> Iterator
         mesh.close()
 
 
-@pytest.fixture
-def complaints() -> list[str]:
-    """Browser console errors; normally empty."""
-    return []
-
-
-@pytest.fixture
-def page(browser: Browser, complaints: list[str]) -> Iterator[Page]:
-    # Without a GPU, animations use a whole core, and only one test needs them.
-    page = browser.new_page(viewport={"width": 1280, "height": 900}, reduced_motion="reduce")
-    page.on("pageerror", lambda error: complaints.append(str(error)))
-    page.on("console", lambda message: complaints.append(message.text) if message.type == "error" else None)
-    yield page
-    page.close()
-
-
-def open_dashboard(page: Page, node: RunningNode, path: str = "/mesh") -> None:
-    page.goto(f"http://{node.http}{path}")
-    page.wait_for_selector("#link[data-state=live]", timeout=PATIENCE_MS)
-
-
 def row(page: Page, name: str) -> Any:
     return page.locator("#member-rows tr", has=page.locator("td.name", has_text=name))
-
-
-def value_of(page: Page, variable: str) -> Any:
-    return page.locator("#variables tr", has_text=variable).locator(".value")
 
 
 def test_dashboard_fits_a_phone_and_supports_the_keyboard(mesh: Cluster, page: Page, complaints: list[str]) -> None:

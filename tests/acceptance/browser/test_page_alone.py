@@ -6,29 +6,17 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from tests.acceptance.browser.page_alone import listed_run, member, node_status, push_update, show, variable
-from tests.acceptance.browser.test_page import browser, complaints, page  # noqa: F401 - fixtures
+from tests.acceptance.browser.page_alone import OFFER, listed_run, member, node_status, push_update, show, variable
 
 if TYPE_CHECKING:
     from playwright.sync_api import Page
 
 ON_ALPHA = {"node_id": "alpha", "kind": "evaluation", "node_count": 1}
-OFFER = {
-    "model": "small",
-    "node_id": "alpha",
-    "state": "ok",
-    "in_flight": 0,
-    "places": 4,
-    "first_token_ms": 0,
-    "tokens_s": 0,
-    "answered": 0,
-    "failed": 0,
-}
 
 
 def test_long_value_is_truncated_and_expandable(
-    page: Page,  # noqa: F811
-    complaints: list[str],  # noqa: F811
+    page: Page,
+    complaints: list[str],
 ) -> None:
     from playwright.sync_api import expect
 
@@ -54,8 +42,8 @@ def test_long_value_is_truncated_and_expandable(
 
 
 def test_dead_or_silent_node_is_not_shown_as_busy(
-    page: Page,  # noqa: F811
-    complaints: list[str],  # noqa: F811
+    page: Page,
+    complaints: list[str],
 ) -> None:
     from playwright.sync_api import expect
 
@@ -91,8 +79,8 @@ def test_dead_or_silent_node_is_not_shown_as_busy(
 
 
 def test_membership_history_survives_a_reload(
-    page: Page,  # noqa: F811
-    complaints: list[str],  # noqa: F811
+    page: Page,
+    complaints: list[str],
 ) -> None:
     from playwright.sync_api import expect
 
@@ -106,7 +94,7 @@ def test_membership_history_survives_a_reload(
     assert complaints == []
 
 
-def test_model_key_hint_stays_visible_after_a_rejected_key(page: Page) -> None:  # noqa: F811
+def test_model_key_hint_stays_visible_after_a_rejected_key(page: Page) -> None:
     from playwright.sync_api import expect
 
     show(page, {"members": [member("alpha")], "models": [OFFER]}, refusals={"/v1/chat/completions": 401})
@@ -118,8 +106,8 @@ def test_model_key_hint_stays_visible_after_a_rejected_key(page: Page) -> None: 
 
 
 def test_evaluation_links_to_its_run_if_stored(
-    page: Page,  # noqa: F811
-    complaints: list[str],  # noqa: F811
+    page: Page,
+    complaints: list[str],
 ) -> None:
     from playwright.sync_api import expect
 
@@ -152,7 +140,7 @@ POSITION = """(element, sign) => {
 }"""
 
 
-def test_bidi_value_does_not_reorder_the_following_text(page: Page) -> None:  # noqa: F811
+def test_bidi_value_does_not_reorder_the_following_text(page: Page) -> None:
     page.set_viewport_size({"width": 2400, "height": 900})
     for value in ("abc \u202e def", "abc \u2069\u202e def", "abc \u2067 def", "\u05d0\u05d1"):
         change = {"name": "note", "what": "set", "value": value, "writer": "w", "wall_ms": 1, "version": 2}
@@ -170,7 +158,7 @@ def test_bidi_value_does_not_reorder_the_following_text(page: Page) -> None:  # 
 
 
 @pytest.mark.parametrize("width", [390, 1280])
-def test_long_names_fit_the_graph_without_overlapping(page: Page, width: int) -> None:  # noqa: F811
+def test_long_names_fit_the_graph_without_overlapping(page: Page, width: int) -> None:
     names = [f"{letter}-{'long-name-of-a-node-' * 3}"[:64] for letter in "abcdefg"]
     page.set_viewport_size({"width": width, "height": 900})
     for count in (2, 4, 7):
@@ -193,7 +181,7 @@ def test_long_names_fit_the_graph_without_overlapping(page: Page, width: int) ->
                 assert apart or box["x"] >= other["x"] + other["width"] or other["x"] >= box["x"] + box["width"]
 
 
-def test_headings_and_origins_are_legible_on_a_phone(page: Page) -> None:  # noqa: F811
+def test_headings_and_origins_are_legible_on_a_phone(page: Page) -> None:
     from playwright.sync_api import expect
 
     page.set_viewport_size({"width": 390, "height": 800})
@@ -233,8 +221,8 @@ def test_headings_and_origins_are_legible_on_a_phone(page: Page) -> None:  # noq
     ],
 )
 def test_unknown_price_is_not_shown_as_zero(
-    page: Page,  # noqa: F811
-    complaints: list[str],  # noqa: F811
+    page: Page,
+    complaints: list[str],
     fields: dict[str, object],
     said: str,
 ) -> None:
@@ -251,8 +239,8 @@ def test_unknown_price_is_not_shown_as_zero(
 
 
 def test_sign_in_is_offered_for_hidden_local_runs(
-    page: Page,  # noqa: F811
-    complaints: list[str],  # noqa: F811
+    page: Page,
+    complaints: list[str],
 ) -> None:
     from playwright.sync_api import expect
 

@@ -3,7 +3,6 @@
 import hashlib
 import re
 import shutil
-import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 
@@ -20,12 +19,12 @@ from meshnode.storage import open_runs
 from meshnode.storage.run_owner import OWNER_KEY
 from meshnode.storage.runs import Finished
 from tests.acceptance.browser.distracted_app import app as distracted_app
-from tests.acceptance.browser.test_page import browser, chromium, complaints, page  # noqa: F401 - fixtures
+from tests.acceptance.browser.held_dictionary import HeldDictionary
 from tests.compatibility.releases import HERE
 from tests.e2e.conftest import Cluster
-from tests.meshnode.cli.test_selection_report import SUMMARY
 from tests.meshnode.optimization.reflective.app import app
-from tests.meshnode.optimization.reflective.model import Dictionary, words
+from tests.meshnode.optimization.reflective.model import words
+from tests.support.selection_summary import SUMMARY
 from tests.support.waiting import wait_until
 
 ROWS = 20_000
@@ -59,7 +58,7 @@ def folder(tmp_path_factory):
 
 
 @pytest.fixture(scope="module")
-def address(folder, browser):  # noqa: F811
+def address(folder, browser):
     url = f"sqlite:///{folder}/runs.db"
     shutil.copy(HERE / "stored" / "07a5279" / "runs.db", folder)  # with an optimization of that release
     store = open_runs(url)
@@ -90,11 +89,11 @@ def address(folder, browser):  # noqa: F811
         cluster.close()
 
 
-def rows(page):  # noqa: F811
+def rows(page):
     return page.locator("#grid .one")
 
 
-def test_rows_are_found_opened_and_read_as_text(address, page, complaints):  # noqa: F811
+def test_rows_are_found_opened_and_read_as_text(address, page, complaints):
     from playwright.sync_api import expect
 
     page.goto(f"{address}/runs")
@@ -123,7 +122,7 @@ def test_rows_are_found_opened_and_read_as_text(address, page, complaints):  # n
     assert complaints == []
 
 
-def test_interrupted_run_shows_how_to_resume(address, page, complaints):  # noqa: F811
+def test_interrupted_run_shows_how_to_resume(address, page, complaints):
     from playwright.sync_api import expect
 
     page.goto(f"{address}/runs")
@@ -134,7 +133,7 @@ def test_interrupted_run_shows_how_to_resume(address, page, complaints):  # noqa
     assert complaints == []
 
 
-def test_comparison_reports_a_significant_difference(address, page, complaints):  # noqa: F811
+def test_comparison_reports_a_significant_difference(address, page, complaints):
     from playwright.sync_api import expect
 
     page.goto(f"{address}/runs")
@@ -161,7 +160,7 @@ def test_comparison_reports_a_significant_difference(address, page, complaints):
     assert complaints == []
 
 
-def test_incomparable_runs_get_no_verdict(address, page, complaints):  # noqa: F811
+def test_incomparable_runs_get_no_verdict(address, page, complaints):
     from playwright.sync_api import expect
 
     for before, after, reason in (
@@ -184,7 +183,7 @@ def test_incomparable_runs_get_no_verdict(address, page, complaints):  # noqa: F
     assert complaints == []
 
 
-def test_runs_and_charts_are_legible_on_a_phone(address, page, complaints):  # noqa: F811
+def test_runs_and_charts_are_legible_on_a_phone(address, page, complaints):
     from playwright.sync_api import expect
 
     page.set_viewport_size({"width": 390, "height": 800})
@@ -206,7 +205,7 @@ def test_runs_and_charts_are_legible_on_a_phone(address, page, complaints):  # n
     assert complaints == []
 
 
-def test_phone_layout_shows_expected_answers(address, page, complaints):  # noqa: F811
+def test_phone_layout_shows_expected_answers(address, page, complaints):
     from playwright.sync_api import expect
 
     page.set_viewport_size({"width": 390, "height": 800})
@@ -224,7 +223,7 @@ def test_phone_layout_shows_expected_answers(address, page, complaints):  # noqa
     assert complaints == []
 
 
-def test_run_from_the_first_release_renders_on_a_phone(address, page, complaints):  # noqa: F811
+def test_run_from_the_first_release_renders_on_a_phone(address, page, complaints):
     from playwright.sync_api import expect
 
     page.set_viewport_size({"width": 375, "height": 800})
@@ -236,7 +235,7 @@ def test_run_from_the_first_release_renders_on_a_phone(address, page, complaints
     assert [one for one in complaints if "404" not in one and "400" not in one] == []
 
 
-def test_an_optimization_shows_its_trials_and_each_ones_state(address, page, complaints):  # noqa: F811
+def test_an_optimization_shows_its_trials_and_each_ones_state(address, page, complaints):
     from playwright.sync_api import expect
 
     page.goto(f"{address}/runs")
@@ -248,21 +247,7 @@ def test_an_optimization_shows_its_trials_and_each_ones_state(address, page, com
     assert complaints == []
 
 
-class HeldDictionary(Dictionary):
-    """Holds each request that contains a key of `gates`, until that gate is set."""
-
-    def __init__(self, *texts):
-        super().__init__()
-        self.gates = {text: threading.Event() for text in texts}
-
-    def answer(self, body):
-        for text, gate in self.gates.items():
-            if text in str(body["messages"]):
-                gate.wait(300)
-        return super().answer(body)
-
-
-def test_an_optimization_is_shown_while_it_runs(address, folder, page, complaints):  # noqa: F811
+def test_an_optimization_is_shown_while_it_runs(address, folder, page, complaints):
     from playwright.sync_api import expect
 
     model, run_ids = HeldDictionary("Be slow", "unseen"), []
@@ -310,7 +295,7 @@ def test_an_optimization_is_shown_while_it_runs(address, folder, page, complaint
     assert complaints == []
 
 
-def test_a_selection_shows_its_demos_and_the_rows_with_and_without_them(address, folder, page, complaints):  # noqa: F811
+def test_a_selection_shows_its_demos_and_the_rows_with_and_without_them(address, folder, page, complaints):
     from playwright.sync_api import expect
 
     examples = [{"question": f"{MARKUP} case {number}", "answer": "yes"} for number in range(60)]
@@ -330,7 +315,7 @@ def test_a_selection_shows_its_demos_and_the_rows_with_and_without_them(address,
     assert (demos.locator("img").count(), complaints) == (0, [])
 
 
-def test_a_selection_leads_with_its_held_out_score_and_plots_its_sizes(address, folder, page, complaints):  # noqa: F811
+def test_a_selection_leads_with_its_held_out_score_and_plots_its_sizes(address, folder, page, complaints):
     from playwright.sync_api import expect
 
     with closing(open_runs(f"sqlite:///{folder}/runs.db")) as store:
@@ -354,7 +339,7 @@ def test_a_selection_leads_with_its_held_out_score_and_plots_its_sizes(address, 
     assert complaints == []
 
 
-def test_a_run_whose_rows_all_failed_is_not_shown_as_done(address, folder, page, complaints):  # noqa: F811
+def test_a_run_whose_rows_all_failed_is_not_shown_as_done(address, folder, page, complaints):
     from playwright.sync_api import expect
 
     with closing(open_runs(f"sqlite:///{folder}/runs.db")) as store:

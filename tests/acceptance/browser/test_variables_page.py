@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 import meshnode
-from tests.acceptance.browser.test_page import PATIENCE_MS, browser, complaints, open_dashboard, page, value_of  # noqa: F401 - fixtures
+from tests.acceptance.browser.dashboard import PATIENCE_MS, open_dashboard, value_of
 from tests.e2e.conftest import Cluster
 from tests.support.redis_server import RedisServer
 
@@ -22,7 +22,7 @@ AFTER_A_GAP = """take({ changes: [...state.changes, {
 }] })"""
 
 
-def test_a_dict_is_shown_and_edited_as_json(cluster, page, complaints):  # noqa: F811
+def test_a_dict_is_shown_and_edited_as_json(cluster, page, complaints):
     from playwright.sync_api import expect
 
     node = cluster.start("node-1", arguments=("--page-edits",))
@@ -39,11 +39,11 @@ def test_a_dict_is_shown_and_edited_as_json(cluster, page, complaints):  # noqa:
 
 
 def test_variables_in_redis_are_shown_followed_and_edited(
-    browser: Browser,  # noqa: F811
+    browser: Browser,
     own_redis: RedisServer,
     cluster: Cluster,
-    page: Page,  # noqa: F811
-    complaints: list[str],  # noqa: F811
+    page: Page,
+    complaints: list[str],
 ) -> None:
     from playwright.sync_api import expect
 

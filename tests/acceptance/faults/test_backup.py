@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from meshnode.cluster.security.keyfile import KeyFile, make_key, save_keys
-from tests.acceptance.faults.test_operating import done, read, write
+from tests.acceptance.faults.variable_commands import done, read, write
 from tests.e2e.conftest import APP, PATIENCE_S, Cluster, RunningNode, get
 from tests.support.commands import COMMANDS
 from tests.support.waiting import wait_until

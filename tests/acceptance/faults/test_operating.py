@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.acceptance.faults.variable_commands import done, read, write
 from tests.e2e.conftest import Cluster, RunningNode
 from tests.support.waiting import wait_until
 
@@ -44,20 +45,6 @@ def count_voters(cluster: Cluster, node: str) -> int:
 
 def register(cluster: Cluster) -> None:
     wait_until(lambda: done(cluster, "vars", "register", "x", "int", "1", "--node", "a"), "a leader")
-
-
-def write(cluster: Cluster, node: str, value: int) -> None:
-    wait_until(lambda: done(cluster, "vars", "set", "x", str(value), "--node", node), f"{node} to write {value}")
-
-
-def read(cluster: Cluster, node: str, value: int) -> None:
-    """Wait until a linearizable read on the node returns `value`."""
-    command = ("vars", "get", "x", "--node", node, "--consistency", "linearizable")
-    wait_until(lambda: cluster.meshnode(*command, check=False).stdout.strip() == str(value), f"{node} to read {value}")
-
-
-def done(cluster: Cluster, *command: str) -> bool:
-    return cluster.meshnode(*command, check=False).returncode == 0
 
 
 def restore(cluster: Cluster, backup: Path, name: str, seed: RunningNode) -> RunningNode:

@@ -11,8 +11,7 @@ from contextlib import closing
 import pytest
 
 from meshnode.detached.redundancy import SWEEP_S
-from tests.acceptance.test_joining import machines as machines
-from tests.meshnode.jobs.test_verdict import ASK
+from tests.meshnode.jobs.scripts import ASK
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.timeout(600)

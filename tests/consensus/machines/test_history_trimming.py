@@ -7,7 +7,7 @@ import pytest
 from consensus.machines import formats, variables
 from consensus.machines.values import Declaration, Json, Refusal
 from consensus.machines.variables import Register, Set, Unregister, Variables, packed, size_of
-from tests.consensus.machines.test_sessions import with_variable
+from tests.consensus.machines.session_replica import with_variable
 
 LIMIT = 1000
 

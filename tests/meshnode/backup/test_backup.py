@@ -12,30 +12,17 @@ from consensus.machines.composite import Machine
 from meshnode import Config, Node
 from meshnode.backup import run_pages
 from meshnode.backup.collect import Backups
-from meshnode.backup.records import SIGNATURE, DamagedBackup, End, Header, RecordEncoder, RunPage, StateChunk
+from meshnode.backup.records import DamagedBackup, End, Header, RunPage, StateChunk
 from meshnode.backup.restore import restore_backup, verify_backup
 from meshnode.cli.admin.backup import restore
 from meshnode.errors import ConfigError, InvalidInput
 from meshnode.state.wal import DirectoryInUse
 from meshnode.storage import open_runs
-from meshnode.storage.runs import MESH, Finished, all_runs
+from meshnode.storage.runs import all_runs
+from tests.meshnode.backup.backups import file_of, fill
 
 HEADER = Header("m" * 32, time.time(), "0", 3, b"", b"aa\n")
 STATE = [StateChunk(chunk) for chunk in Machine().snapshot()]
-
-
-def file_of(*records):
-    encoder = RecordEncoder()
-    return SIGNATURE + b"".join(map(encoder.encode, records))
-
-
-def fill(store, run_id, mesh_id, rows, state="done"):
-    store.create_run("qa", settings={MESH: mesh_id, "seed": 2**70}, run_id=run_id)
-    store.append_metric(run_id, "score", 0.5, step=1)
-    store.checkpoint(run_id, 4, b"state")
-    store.add_finished(run_id, [Finished(index, b"d", 1.0, False, b"x" * 100) for index in range(rows)])
-    if state != "running":
-        store.end_run(run_id, state, {"score": rows})
 
 
 def content(store, run_id):

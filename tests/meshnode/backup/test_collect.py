@@ -5,7 +5,6 @@ from contextlib import closing
 
 import pytest
 
-from meshnode.backup.collect import Backups
 from meshnode.backup.records import RunPage, SpendRows
 from meshnode.cluster.absent_servers import discard_absent_server
 from meshnode.core.fan_out import alive_peers
@@ -14,9 +13,9 @@ from meshnode.models.request_types import Origin, Usage
 from meshnode.storage import open_runs
 from meshnode.storage.sql_copies import SqlCopies
 from tests.e2e.app import app
-from tests.meshnode.backup.test_backup import fill as add_run
-from tests.meshnode.node.test_failed_writes import DATA, fill
-from tests.meshnode.node.test_failed_writes import disk as disk
+from tests.meshnode.backup.backups import fill as add_run
+from tests.meshnode.backup.backups import take
+from tests.support.full_disk import DATA, fill
 from tests.support.waiting import until
 
 DOWN = "runs and spend that only these nodes store are missing, because they are down: b"
@@ -26,10 +25,6 @@ DOWN = "runs and spend that only these nodes store are missing, because they are
 def own_store(tmp_path, monkeypatch, nodes):
     monkeypatch.setenv("MESHNODE_RUNS", f"sqlite:///{tmp_path}/runs.db")
     nodes.gossip_profile = "lan"
-
-
-async def take(node):
-    return [record async for record in Backups(node.mesh, lambda: node.mesh_id, None).take(1, [])]
 
 
 async def warnings_of(node):

@@ -7,10 +7,9 @@ import shutil
 import pytest
 
 from meshnode.backup.restore import restore_backup, verify_backup
-from tests.meshnode.backup.test_backup import file_of
-from tests.meshnode.backup.test_collect import take
-from tests.meshnode.detached.test_runs import EXAMPLES
-from tests.meshnode.detached.test_runs import lab as lab
+from tests.meshnode.backup.backups import file_of, take
+from tests.meshnode.detached.conftest import lab as lab
+from tests.meshnode.detached.lab import EXAMPLES
 from tests.support.waiting import until
 
 

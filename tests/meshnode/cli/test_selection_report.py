@@ -21,23 +21,9 @@ from meshnode.optimization.results import HeldOut
 from meshnode.optimization.tradeoff import TradeOff
 from meshnode.storage import open_runs
 from tests.compatibility.releases import HERE
+from tests.support.selection_summary import SIZES, SUMMARY, TESTED
 
-TESTED = {
-    "examples": 40,
-    "score": 72.5,
-    "interval": [57.0, 84.0],
-    "base_score": 42.5,
-    "difference": 30.0,
-    "difference_interval": [12.0, 48.0],
-    "established": True,
-}
-SIZES = [
-    {"demos": 64, "score": 93.75, "examples": 48, "prompt_tokens": 2950, "usd_per_1000": 0.45},
-    {"demos": 16, "score": 95.83, "examples": 48, "prompt_tokens": 773, "usd_per_1000": 0.12},
-    {"demos": 4, "score": 62.5, "examples": 16, "prompt_tokens": None, "usd_per_1000": None},
-]
 ROWS = ["64 93.75 48 2,950 0.45", "16 95.83 48 773 0.12 chosen", "4 62.50 16 - -"]
-SUMMARY = {"score": 72.5, "best": 1, "decided": "mesh", "held_out": TESTED, "sizes": SIZES, "demos": 16, "tolerated": 1}
 
 
 def selection(count, **fields):

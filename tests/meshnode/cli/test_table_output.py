@@ -1,22 +1,12 @@
 """The tables that `meshnode run` and `runs export` write."""
 
 import json
-from contextlib import closing
 
 import pytest
 
 from meshnode.cli.common import table_output
 from meshnode.errors import ConfigError
-from meshnode.evaluation.stored_row import StoredRow
-
-
-def write(path, pairs, *, scored=False):
-    with closing(table_output.TableOutput(path, scored=scored)) as table:
-        for index, (example, prediction) in enumerate(pairs):
-            table.add(StoredRow(index=index, score=1.0, example=example, prediction=prediction))
-        assert not path.exists()
-        table.commit()
-    return path
+from tests.support.table_files import write
 
 
 def test_no_column_overwrites_another(tmp_path):

@@ -20,8 +20,7 @@ from meshnode.models.limits import budget_calendar
 from meshnode.optimization.search_space import Range
 from meshnode.programs.app import load_app
 from meshnode.server.prometheus import exporter
-from tests.meshnode.detached.test_runs import EXAMPLES, Lab
-from tests.meshnode.detached.test_runs import lab as lab
+from tests.meshnode.detached.lab import EXAMPLES, Lab
 from tests.meshnode.models.stub import Stub, completion, whole
 from tests.support.waiting import until
 

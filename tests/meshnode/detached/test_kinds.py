@@ -12,7 +12,6 @@ from meshnode.detached.run_kind import PreparedSubmission, RunKind
 from meshnode.errors import InvalidInput
 from meshnode.evaluation.options import DetachedOptions
 from meshnode.evaluation.request import PreparedRun
-from tests.meshnode.detached.test_runs import lab as lab
 from tests.support.waiting import until
 
 

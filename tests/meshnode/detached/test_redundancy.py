@@ -1,7 +1,6 @@
 """Runs outlast hosts that leave, full disks, damaged chunks and their own age."""
 
 import asyncio
-import os
 import sqlite3
 from contextlib import closing
 from functools import partial
@@ -13,13 +12,11 @@ from meshnode.detached.messages import PatchCopy
 from meshnode.errors import Unreachable
 from meshnode.node.core import listeners
 from meshnode.server.prometheus import exporter
-from tests.meshnode.detached.test_runs import EXAMPLES
-from tests.meshnode.detached.test_runs import lab as lab
+from tests.meshnode.detached.lab import EXAMPLES
+from tests.meshnode.detached.run_copies import copies, finished
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.slow
-
-LARGE = [{"n": 1, "answer": "1", "text": os.urandom(100_000).hex()}]
 
 
 async def start(lab, *names):
@@ -27,12 +24,6 @@ async def start(lab, *names):
     running = lab.nodes.running
     await until(lambda: all(running.keys() <= {seen.name for seen in one.members()} for one in running.values()))
     return [lab.nodes[name] for name in names]
-
-
-async def finished(node, examples=LARGE, **options):
-    run = await node.detached.evaluate("echo", examples, **options)
-    await run.wait()
-    return run
 
 
 async def test_hosts_that_leave_together_hand_over_finished_and_paused_runs(lab):
@@ -74,11 +65,6 @@ async def test_a_forced_leave_is_reported_by_those_that_stay(lab, monkeypatch):
     laptop = await lab.start("laptop", role="client")
     exports = exporter(b), exporter(laptop)
     await until(lambda: all(b"\nmeshnode_detached_runs_unreachable 1.0" in export() for export in exports))
-
-
-def copies(lab, run):
-    names = {one.node_id: one.name for node in lab.nodes.running.values() for one in node.members()}
-    return sorted(names.get(copy.node, "") for copy in lab.record(run).copies)
 
 
 async def test_a_finished_run_moves_from_workers_to_servers_that_join(lab, monkeypatch):

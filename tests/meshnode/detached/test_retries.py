@@ -7,8 +7,7 @@ import pytest
 import meshnode.runs
 from meshnode.detached import ownership
 from meshnode.errors import MeshError
-from tests.meshnode.detached.test_runs import EXAMPLES, SLOTS
-from tests.meshnode.detached.test_runs import lab as lab
+from tests.meshnode.detached.lab import EXAMPLES, SLOTS
 from tests.support.waiting import until
 
 #: They all score 1 once they work. A retry holds the last two at the gate.

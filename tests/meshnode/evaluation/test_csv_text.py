@@ -9,7 +9,7 @@ from meshnode.evaluation.dataset import read_all
 from meshnode.evaluation.stored_row import StoredRow
 from meshnode.evaluation.table_export import CsvLines
 from meshnode.jobs.sweeps.table import SweepMember, SweepStatus
-from tests.meshnode.cli.test_table_output import write
+from tests.support.table_files import write
 
 MARKED = [
     "=1+1",

@@ -3,15 +3,19 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import threading
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
 from meshnode import Config
+from meshnode.core.host.node_registry import registered
 from meshnode.models.gateway_address import GatewayAddress
 from meshnode.models.middleware.retry import ModelRetryPolicy
 from meshnode.node.blocking.client import BlockingMesh
+from tests.meshnode.cli.command import CommandLine
 from tests.meshnode.gateway.vendors import vendor_response
 from tests.meshnode.models.stub import Stub
 from tests.support.internals import node_behind
@@ -51,3 +55,13 @@ def served() -> Iterator[Served]:
         loop.call_soon_threadsafe(loop.stop)
         thread.join()
         loop.close()
+
+
+@pytest.fixture
+def meshnode(served: Served, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[CommandLine]:
+    command_line = CommandLine(tmp_path)
+    monkeypatch.setenv("MESHNODE_RUNTIME_DIR", command_line.environment["MESHNODE_RUNTIME_DIR"])
+    node = node_behind(served.mesh)
+    with registered({**node.ready, "pid": os.getpid()}, node.token, node.model_key):
+        yield command_line
+    served.server.answer_by(vendor_response)

@@ -14,7 +14,6 @@ from meshnode.errors import UnknownMethod
 from meshnode.models.middleware.retry import ModelRetryPolicy
 from tests.meshnode.cli.command import CommandLine
 from tests.meshnode.gateway.conftest import Served
-from tests.meshnode.gateway.test_commands import meshnode as meshnode
 from tests.meshnode.gateway.vendors import TEXT, vendor_response
 from tests.meshnode.models.stub import chunk, events, whole
 from tests.support.internals import node_behind, run_on

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import os
 import subprocess
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -18,16 +17,6 @@ from tests.meshnode.gateway.conftest import Served
 from tests.meshnode.gateway.vendors import TEXT, vendor_response
 from tests.meshnode.models.stub import RecordedRequest, Stub, Write, chunk, events, whole
 from tests.support.internals import node_behind
-
-
-@pytest.fixture
-def meshnode(served: Served, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[CommandLine]:
-    command_line = CommandLine(tmp_path)
-    monkeypatch.setenv("MESHNODE_RUNTIME_DIR", command_line.environment["MESHNODE_RUNTIME_DIR"])
-    node = node_behind(served.mesh)
-    with registered({**node.ready, "pid": os.getpid()}, node.token, node.model_key):
-        yield command_line
-    served.server.answer_by(vendor_response)
 
 
 def variables_of(lines: str) -> dict[str, str]:

@@ -16,7 +16,6 @@ from meshnode.models.routing.advertisements import Offer
 from meshnode.server.routes.limits import reject_model_group
 from tests.meshnode.cli.command import CommandLine
 from tests.meshnode.gateway.conftest import Served
-from tests.meshnode.gateway.test_commands import meshnode as meshnode
 from tests.support.internals import node_behind, run_on
 from tests.support.waiting import until
 

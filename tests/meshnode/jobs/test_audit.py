@@ -14,7 +14,6 @@ from meshnode.core.host.node_registry import LocalNode
 from meshnode.core.server_audit import WriteAuditRecord
 from meshnode.errors import InvalidInput, Unreachable
 from meshnode.node.features import assembly
-from tests.meshnode.jobs.test_jobs import lab  # noqa: F401 - lab is a fixture
 
 
 @pytest.fixture
@@ -31,7 +30,7 @@ async def post(node, path, body=None):
 
 
 @pytest.mark.parametrize("kind", ["job", "sweep", "evaluation"])
-async def test_a_clients_changes_are_audited_once_on_a_server(lab, audited, kind):  # noqa: F811
+async def test_a_clients_changes_are_audited_once_on_a_server(lab, audited, kind):
     async def wait(example, session=None):
         await asyncio.Event().wait()
 
@@ -67,7 +66,7 @@ async def test_a_clients_changes_are_audited_once_on_a_server(lab, audited, kind
     assert set(audited("target", "via")) == {(run.id, "laptop")}
 
 
-async def test_a_budget_that_a_client_sets_is_audited_on_a_server(lab, audited):  # noqa: F811
+async def test_a_budget_that_a_client_sets_is_audited_on_a_server(lab, audited):
     await lab.start("host")
     laptop = await lab.start("laptop", accepts=False, role="client", http=True)
     await post(laptop, "/models/limits", {"user": "carol", "budget": "500/day"})
@@ -78,7 +77,7 @@ async def test_a_budget_that_a_client_sets_is_audited_on_a_server(lab, audited):
     ]
 
 
-async def test_a_client_skips_servers_that_cannot_take_a_record(lab, audited, monkeypatch):  # noqa: F811
+async def test_a_client_skips_servers_that_cannot_take_a_record(lab, audited, monkeypatch):
     def fail(_message, _caller):
         raise Unreachable("it is starting")
 
@@ -95,7 +94,7 @@ async def test_a_client_skips_servers_that_cannot_take_a_record(lab, audited, mo
     assert audited("action", "via") == [("run.pause", None), ("run.cancel", "laptop")]
 
 
-async def test_http_requests_and_pruning_are_audited(lab, audited, monkeypatch):  # noqa: F811
+async def test_http_requests_and_pruning_are_audited(lab, audited, monkeypatch):
     node = await lab.start("a", http=True)
     job = await lab.submit(node, "")
     await job.wait()
@@ -112,7 +111,7 @@ async def test_http_requests_and_pruning_are_audited(lab, audited, monkeypatch):
     ]
 
 
-async def test_revoking_a_key_names_the_users_unfinished_runs(lab):  # noqa: F811
+async def test_revoking_a_key_names_the_users_unfinished_runs(lab):
     node = await lab.start("a", http=True)
     paused, ended, active, _ = [await lab.submit(node, by=by) for by in ("carol@x", "carol@x", "Carol@y", "dave@x")]
     await paused.pause()

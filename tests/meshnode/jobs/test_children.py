@@ -11,12 +11,8 @@ from meshnode.models.limits.run_budget import account_of_run
 from meshnode.server.mesh_runs import MeshRuns
 from meshnode.shipping.bundle import file_of
 from meshnode.workers.deploy.sender import push
-from tests.meshnode.jobs.test_jobs import accounts_format as accounts_format
-from tests.meshnode.jobs.test_jobs import lab as lab
-from tests.meshnode.jobs.test_jobs import log_of
-from tests.meshnode.jobs.test_payer import APP, USD
-from tests.meshnode.jobs.test_remote_programs import finish
-from tests.meshnode.jobs.test_verdict import PRICED
+from tests.meshnode.jobs.lab import finish, log_of
+from tests.meshnode.jobs.scripts import APP, PRICED, USD
 from tests.meshnode.models.stub import Stub, chat_handler, whole
 from tests.support.waiting import until
 

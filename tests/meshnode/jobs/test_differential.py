@@ -10,7 +10,7 @@ import sys
 
 import pytest
 
-from tests.meshnode.jobs.test_jobs import lab, log_of  # noqa: F401 - fixture
+from tests.meshnode.jobs.lab import log_of
 from tests.meshnode.models.stub import Stub, completion
 from tests.meshnode.shipping.wheels import write_files
 
@@ -82,7 +82,7 @@ async def respond(request, write):
 
 
 @pytest.mark.parametrize("seed", range(3))
-async def test_alone_as_a_job_and_reused(lab, monkeypatch, seed):  # noqa: F811
+async def test_alone_as_a_job_and_reused(lab, monkeypatch, seed):
     generator, project = random.Random(seed), lab.folder / "project"
     steps = [one.format(n=generator.randrange(1000)) for one in generator.sample(STEPS, len(STEPS))]
     for number in range(6):

@@ -1,7 +1,8 @@
 """The DSPy evaluations of a job, from the script's report to the run's status."""
 
 from meshnode import runs
-from tests.meshnode.jobs.test_jobs import SECRET, lab, started  # noqa: F401 - fixture
+from tests.meshnode.jobs.lab import started
+from tests.meshnode.jobs.scripts import SECRET
 from tests.support.waiting import until
 
 #: Reports like the observer, without the time that importing DSPy takes. The last report follows the gate.
@@ -23,7 +24,7 @@ report(75, 40, False)
 """
 
 
-async def test_scores_are_live_redacted_and_stored_once_across_attempts(lab):  # noqa: F811
+async def test_scores_are_live_redacted_and_stored_once_across_attempts(lab):
     node = await lab.start("host")
     job = await lab.submit(node, SCRIPT, secrets={"SEARCH": SECRET})
 

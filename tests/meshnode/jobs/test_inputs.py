@@ -12,7 +12,6 @@ from meshnode.shipping import project_cache
 from meshnode.shipping.active_environment import ActiveEnvironment
 from meshnode.shipping.overlay import VENV
 from meshnode.shipping.requirements import Requirements
-from tests.meshnode.jobs.test_jobs import lab  # noqa: F401 - fixture
 from tests.meshnode.shipping.wheels import write_files
 
 FILES = {
@@ -104,7 +103,7 @@ def test_a_path_that_is_meant_from_the_current_folder_is_never_silently_another_
     )
 
 
-async def test_a_job_runs_in_its_subfolder_and_never_on_an_older_host(lab, monkeypatch):  # noqa: F811
+async def test_a_job_runs_in_its_subfolder_and_never_on_an_older_host(lab, monkeypatch):
     files = {"notes.txt": "found", "src/run.py": "open('copy', 'w').write(open('../notes.txt').read())"}
     monkeypatch.chdir(write_files(lab.folder / "project", files) / "src")
     node = await lab.start("host")

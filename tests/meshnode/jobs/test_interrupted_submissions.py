@@ -11,7 +11,6 @@ from meshnode.core.host.node_registry import LocalNode, registered
 from meshnode.errors import InvalidInput, MeshError, MeshTimeout, NoLeader, Unreachable
 from meshnode.jobs import api
 from tests.meshnode.cli.command import CommandLine
-from tests.meshnode.jobs.test_jobs import lab as lab
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.slow

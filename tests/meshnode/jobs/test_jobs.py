@@ -3,100 +3,19 @@
 import asyncio
 import json
 import os
-import sqlite3
-from contextlib import closing
 
 import psutil
 import pytest
 
 from consensus.machines.ledger import NANO
-from meshnode.cluster.security.keyfile import KeyFile, make_key, save_keys
-from meshnode.detached import earlier_formats, ownership
 from meshnode.errors import InvalidInput, MeshError, Unreachable
-from meshnode.jobs import job_secrets, parts
+from meshnode.jobs import parts
 from meshnode.jobs.host import JobCounts
 from meshnode.server.prometheus import exporter
 from meshnode.shipping import project_cache
-from meshnode.state.replication import replica
-from tests.meshnode.nodes import sees_voters
+from tests.meshnode.jobs.lab import log_of, reason_of, started
+from tests.meshnode.jobs.scripts import SECRET
 from tests.support.waiting import until
-
-SECRET = "tvly-4f9a8b7c6d5e4f3a"
-#: Reports its process id, and ends when the gate exists.
-GATED = """
-import os, pathlib, random, time
-pathlib.Path("draw.txt").write_text(str(random.random()))
-print("started", os.getpid(), random.random())
-while not os.path.exists(os.environ["GATE"]):
-    time.sleep(0.02)
-"""
-
-
-class Lab:
-    def __init__(self, nodes, folder):
-        self.nodes, self.folder, self.gate = nodes, folder, folder / "gate"
-        (folder / "project").mkdir()
-        save_keys(folder / "mesh.key", KeyFile((make_key(),)))
-
-    async def start(self, name, accepts=True, **settings):
-        url, apps = f"sqlite:///{self.folder / name}.db", self.folder / name if accepts else None
-        with pytest.MonkeyPatch.context() as patch:
-            patch.setenv("MESHNODE_RUNS", url)
-            node = await self.nodes.start(
-                name, key_file=self.folder / "mesh.key", accept_apps=apps, workers=1, **settings
-            )
-        node.detached.store.url = url
-        running = self.nodes.running
-        await until(lambda: all(running.keys() <= {seen.name for seen in one.members()} for one in running.values()))
-        if list(running) == ["a", "b", "c"]:
-            for one in self.nodes.running.values():
-                await sees_voters(one, 3)
-        return node
-
-    async def submit(self, node, script=GATED, *arguments, **options):
-        (self.folder / "project/job.py").write_text(script)
-        command = ["job.py", *arguments]
-        return await node.jobs.submit(command, folder=self.folder / "project", env={"GATE": str(self.gate)}, **options)
-
-    def parts(self, name):
-        with closing(sqlite3.connect(self.folder / f"{name}.db")) as connection:
-            return dict(connection.execute("SELECT number, data FROM meshnode_parts").fetchall())
-
-
-@pytest.fixture
-def lab(nodes, tmp_path, monkeypatch):
-    monkeypatch.setattr(ownership, "TICK_S", 0.1)
-    monkeypatch.setattr(job_secrets, "SWEEP_S", 0.1)
-    return Lab(nodes, tmp_path)
-
-
-@pytest.fixture(params=[7, 6])
-def accounts_format(request, monkeypatch):
-    """The state format that a budget leads to. In format 6, nodes open and remove the accounts."""
-    if request.param == 6:
-        monkeypatch.setattr(replica, "gives_budget", lambda _: False)
-        monkeypatch.setattr(earlier_formats, "BUDGET_KEPT_S", 1.0)
-    return request.param
-
-
-async def log_of(job):
-    return "".join([text async for text in job.logs()])
-
-
-async def started(job, count=1):
-    """Wait for the script's line from `count` attempts, and return the words of each."""
-    text = ""
-    async for piece in job.logs(follow=True):
-        text += piece
-        if len(lines := [line.split() for line in text.splitlines() if line.startswith("started")]) == count:
-            return lines
-    raise AssertionError(f"the job ended: {await job.progress()}\n{text}")
-
-
-async def reason_of(job, part):
-    while part not in (status := await job.progress()).reason:  # noqa: ASYNC110 - a status has no change feed
-        await asyncio.sleep(0.05)
-    return status
 
 
 async def test_a_job_gets_its_files_arguments_and_secrets_but_not_the_nodes_environment(lab, monkeypatch):

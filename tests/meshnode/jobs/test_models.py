@@ -10,8 +10,8 @@ from meshnode.errors import MeshError
 from meshnode.evaluation.spending import spent_on
 from meshnode.jobs.replay import attempt_gateway
 from meshnode.models.request_types import Call, Origin
+from tests.meshnode.jobs.lab import log_of, started
 from tests.meshnode.jobs.replay.conftest import sample
-from tests.meshnode.jobs.test_jobs import lab, log_of, started  # noqa: F401 - fixture
 from tests.meshnode.models.stub import Stub, silence
 from tests.support.waiting import until
 
@@ -32,7 +32,7 @@ print(json.dumps(texts[1:]))
 """
 
 
-async def test_a_job_pauses_at_its_budget_and_resumes_without_paying_again(lab):  # noqa: F811
+async def test_a_job_pauses_at_its_budget_and_resumes_without_paying_again(lab):
     async with Stub(sample) as server:
         node = await lab.start("a", models={"gpt-4o": {"base": server.base, "price_input": 1e3, "price_output": 1e3}})
         job = await lab.submit(node, CHAIN, budget_usd=0.2)
@@ -46,7 +46,7 @@ async def test_a_job_pauses_at_its_budget_and_resumes_without_paying_again(lab):
     assert (result.exit_code, result.replay.replayed, len(server.asked)) == (0, paid, 20)
 
 
-async def test_a_job_is_not_done_if_its_budget_rejected_a_request_on_another_host(lab):  # noqa: F811
+async def test_a_job_is_not_done_if_its_budget_rejected_a_request_on_another_host(lab):
     async with Stub(sample) as server:
         node = await lab.start("a", models={"gpt-4o": {"base": server.base, "price_input": 1e3, "price_output": 1e3}})
         hosts = {"a": node, "b": await lab.start("b")}
@@ -64,7 +64,7 @@ async def test_a_job_is_not_done_if_its_budget_rejected_a_request_on_another_hos
     assert (result.exit_code, result.attempts) == (0, 2)
 
 
-async def test_a_job_with_its_own_key_loses_only_the_request_in_flight_with_its_host(lab, monkeypatch):  # noqa: F811
+async def test_a_job_with_its_own_key_loses_only_the_request_in_flight_with_its_host(lab, monkeypatch):
     monkeypatch.setattr(attempt_gateway, "FINISH_S", 0)  # a real crash would not wait
     async with Stub(*[sample] * 10, silence, sample) as server:
         for name in "abc":
@@ -82,7 +82,7 @@ async def test_a_job_with_its_own_key_loses_only_the_request_in_flight_with_its_
     assert len(set(json.loads(output))) == 20
 
 
-async def test_a_reuse_shares_the_rows_in_each_store_and_outlives_the_earlier_job(lab):  # noqa: F811
+async def test_a_reuse_shares_the_rows_in_each_store_and_outlives_the_earlier_job(lab):
     def stored(name):
         with closing(sqlite3.connect(lab.folder / f"{name}.db")) as connection:
             return connection.execute("SELECT count(*) FROM meshnode_finished").fetchone()[0]
@@ -101,6 +101,6 @@ async def test_a_reuse_shares_the_rows_in_each_store_and_outlives_the_earlier_jo
         assert (await third.wait()).replay.replayed == len(server.asked) == 20
 
 
-def lab_runs(lab, name):  # noqa: F811
+def lab_runs(lab, name):
     with closing(sqlite3.connect(lab.folder / f"{name}.db")) as connection:
         return {run_id for (run_id,) in connection.execute("SELECT run_id FROM meshnode_runs")}

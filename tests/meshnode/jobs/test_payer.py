@@ -7,26 +7,12 @@ import pytest
 from meshnode.errors import BudgetUsedUp
 from meshnode.shipping.bundle import file_of
 from meshnode.workers.deploy.sender import push
-from tests.meshnode.jobs.test_jobs import lab as lab
-from tests.meshnode.jobs.test_jobs import log_of
-from tests.meshnode.jobs.test_remote_programs import finish
-from tests.meshnode.jobs.test_verdict import PRICED
+from tests.meshnode.jobs.lab import finish, log_of
+from tests.meshnode.jobs.scripts import APP, PRICED, USD
 from tests.meshnode.models.stub import Stub, chat_handler
 
 pytestmark = [pytest.mark.slow, pytest.mark.real_workers]
 
-USD = 0.011  # of each response
-APP = """
-import meshnode
-app = meshnode.App()
-
-@app.program("p")
-def build():
-    def run(inputs, session, state=None):
-        session.models.chat("small", f"{inputs['question']} {state}", max_tokens=2)
-        return {"answer": "yes"}
-    return run
-"""
 SCRIPT = """
 import asyncio, json, sys, meshnode
 from meshnode.pipelines import Pipeline

@@ -1,16 +1,12 @@
 """A job's remote programs: their hosts, their state, their model requests and their demo selections."""
 
 import asyncio
-import json
-from contextlib import suppress
 
 import pytest
 
-from meshnode.errors import MeshTimeout
+from tests.meshnode.jobs.lab import finish
 from tests.meshnode.jobs.replay.conftest import sample
-from tests.meshnode.jobs.test_jobs import lab as lab
-from tests.meshnode.jobs.test_jobs import log_of
-from tests.meshnode.jobs.test_verdict import ASK
+from tests.meshnode.jobs.scripts import ASK
 from tests.meshnode.models.stub import Stub, whole
 
 pytestmark = [pytest.mark.slow, pytest.mark.real_workers]
@@ -86,14 +82,6 @@ async def main():
 if __name__ == "__main__":
     asyncio.run(main())
 """
-
-
-async def finish(job):
-    with suppress(MeshTimeout):
-        await job.wait(40)
-    result, log = await job.stored.result(), await log_of(job)
-    assert result.exit_code == 0, log
-    return result, log, [json.loads(line[7:]) for line in log.splitlines() if line.startswith("RESULT ")]
 
 
 async def test_remote_requests_outlast_an_outage_and_replay_and_changed_globals_apply(lab):

@@ -4,19 +4,12 @@ import json
 
 import pytest
 
-from tests.meshnode.jobs.test_jobs import lab, log_of  # noqa: F401 - fixture
+from tests.meshnode.jobs.lab import log_of
+from tests.meshnode.jobs.scripts import ASK_FOR_TEXT
 from tests.meshnode.models.stub import Stub, completion
 
 pytestmark = pytest.mark.slow
 
-ASK = """
-import json, os, urllib.request
-
-def ask(text):
-    body = json.dumps({"model": "small", "messages": [{"role": "user", "content": text}]}).encode()
-    response = urllib.request.urlopen(os.environ["OPENAI_BASE_URL"] + "/chat/completions", body)
-    return json.load(response)["choices"][0]["message"]["content"]
-"""
 MADE_UP = """
 import datetime, pickle, secrets, subprocess, sys, tempfile, time, uuid
 
@@ -81,12 +74,12 @@ asyncio.new_event_loop().run_until_complete(main())
 
 
 @pytest.fixture
-async def run(lab):  # noqa: F811
+async def run(lab):
     async def echo(request, write):
         await completion(request.json["messages"][0]["content"])(request, write)
 
     async def run(script, *arguments, **options):
-        job = await lab.submit(node, ASK + script, *arguments, **options)
+        job = await lab.submit(node, ASK_FOR_TEXT + script, *arguments, **options)
         result, log = await job.wait(), await log_of(job)
         assert result.exit_code == 0, log
         return result.replay, log.partition("[meshnode")[0]

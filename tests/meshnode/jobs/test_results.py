@@ -21,8 +21,7 @@ from meshnode.jobs.result_list import StoredFile
 from meshnode.shipping.bundle import File
 from meshnode.shipping.project import Project
 from meshnode.storage.copies import Delta, Part
-from tests.meshnode.jobs.test_jobs import lab as lab
-from tests.meshnode.jobs.test_jobs import log_of, started
+from tests.meshnode.jobs.lab import log_of, started
 from tests.support.waiting import until, wait_until
 
 pytestmark = pytest.mark.slow

@@ -14,7 +14,6 @@ from meshnode.jobs.score_file import read_score
 from meshnode.jobs.startup._meshnode_evaluations import EvaluationObserver
 from meshnode.runs.score_history import ScoreRecorder
 from meshnode.shipping.project import Project, scan_project
-from tests.meshnode.jobs.test_jobs import lab  # noqa: F401 - fixture
 from tests.meshnode.shipping.wheels import write_files
 
 
@@ -121,7 +120,7 @@ def test_a_submitted_file_or_a_malformed_option_gives_no_score(tmp_path):
         package(["true"], tmp_path, {"score": "s.json"})
 
 
-async def test_a_sweep_shows_the_supplied_score_or_why_there_is_none(lab):  # noqa: F811
+async def test_a_sweep_shows_the_supplied_score_or_why_there_is_none(lab):
     node, command = await lab.start("host"), ["sh", "-c", "echo '{\"a\": 0.25}' > 1.json # {n}"]
     sweep = await node.jobs.sweep(command, each={"n": [1, 2]}, folder=lab.folder / "project", score="{n}.json:a")
     first, second = (await sweep.wait()).members
@@ -132,7 +131,7 @@ async def test_a_sweep_shows_the_supplied_score_or_why_there_is_none(lab):  # no
 
 @pytest.mark.slow
 @pytest.mark.timeout(300)
-async def test_a_baseline_is_not_the_score_of_the_program_that_an_optimizer_returns(lab):  # noqa: F811
+async def test_a_baseline_is_not_the_score_of_the_program_that_an_optimizer_returns(lab):
     script = """
 import dspy, sys
 program, rows = dspy.Predict("a -> b"), [dspy.Example(a="1", b="2").with_inputs("a")]
@@ -172,7 +171,7 @@ for program in (original, tuned, loaded, Pipeline(tuned), dspy.Predict(dspy.Sign
 
 @pytest.mark.slow
 @pytest.mark.timeout(300)
-async def test_a_baseline_that_is_evaluated_after_the_optimizer_is_not_the_score(lab):  # noqa: F811
+async def test_a_baseline_that_is_evaluated_after_the_optimizer_is_not_the_score(lab):
     node = await lab.start("host")
     await (job := await lab.submit(node, COMPARISON)).wait()
     assert (await job.progress()).score == 100

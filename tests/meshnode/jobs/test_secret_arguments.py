@@ -12,8 +12,8 @@ from meshnode.core.host.node_registry import LocalNode
 from meshnode.core.text.redaction import hide_in_arguments
 from meshnode.jobs.request import EXPOSED_ARGUMENT, EXPOSED_VARIABLE, JobRequest, package
 from meshnode.runs.titles import job_title, shown_program
-from tests.meshnode.jobs.test_jobs import lab, log_of  # noqa: F401 - lab is a fixture
-from tests.meshnode.jobs.test_replay_of_scripts import ASK
+from tests.meshnode.jobs.lab import log_of
+from tests.meshnode.jobs.scripts import ASK_FOR_TEXT
 from tests.meshnode.models.stub import Stub, completion
 
 KEY, PLAIN = "sk-proj-MadeUp0123456789abcdefghijklmn", "MadeUp42plainValue"
@@ -76,7 +76,7 @@ async def responses(node, run):
 
 
 @pytest.mark.parametrize("is_earlier_release", [False, True])
-async def test_the_job_gets_its_secrets_and_readers_do_not(lab, monkeypatch, is_earlier_release):  # noqa: F811
+async def test_the_job_gets_its_secrets_and_readers_do_not(lab, monkeypatch, is_earlier_release):
     node = await lab.start("a", http=True)
     monkeypatch.setenv("MESHNODE_RUNS", node.detached.store.url)
     if is_earlier_release:
@@ -90,18 +90,20 @@ async def test_the_job_gets_its_secrets_and_readers_do_not(lab, monkeypatch, is_
     assert (b"MadeUp" in node.mesh.state.machine.runs.dump()) == is_earlier_release
 
 
-async def test_a_prompt_that_quotes_an_argument_is_stored_without_its_secret(lab, monkeypatch):  # noqa: F811
+async def test_a_prompt_that_quotes_an_argument_is_stored_without_its_secret(lab, monkeypatch):
     async with Stub(completion(PLAIN)) as server:
         node = await lab.start("a", http=True, models={"small": {"base": server.base}})
         monkeypatch.setenv("MESHNODE_RUNS", node.detached.store.url)
-        job = await lab.submit(node, f"{ASK}\nimport sys; assert ask(sys.argv[2]) == sys.argv[2]", "--token", PLAIN)
+        job = await lab.submit(
+            node, f"{ASK_FOR_TEXT}\nimport sys; assert ask(sys.argv[2]) == sys.argv[2]", "--token", PLAIN
+        )
         await job.wait()
     shown = await responses(node, job.id)
     assert "<secret ARGUMENT_1>" in shown
     assert "MadeUp" not in shown
 
 
-async def test_a_sweep_hides_values_that_only_the_submitter_knows_as_secrets(lab, monkeypatch):  # noqa: F811
+async def test_a_sweep_hides_values_that_only_the_submitter_knows_as_secrets(lab, monkeypatch):
     node = await lab.start("a", http=True)
     (lab.folder / "project/job.py").write_text(ECHO)
     with monkeypatch.context() as shell:

@@ -15,7 +15,7 @@ from meshnode.shipping.project import project_chunks, scan_project
 from meshnode.shipping.project_cache import write_project
 from meshnode.shipping.requirements import find_requirements
 from meshnode.shipping.sealing import OpenedProject, Sealer
-from tests.meshnode.jobs.test_jobs import lab, log_of  # noqa: F401 - fixture
+from tests.meshnode.jobs.lab import log_of
 from tests.meshnode.shipping.wheels import write_files
 
 SCRIPT = """
@@ -25,7 +25,7 @@ sys.exit(not os.path.exists(os.environ["GATE"]))
 """
 
 
-async def test_settings_are_encrypted_but_stay_after_a_failure_and_are_not_redacted(lab, monkeypatch):  # noqa: F811
+async def test_settings_are_encrypted_but_stay_after_a_failure_and_are_not_redacted(lab, monkeypatch):
     monkeypatch.setenv("DBPASS", "Tr4in-Blue")
     monkeypatch.setenv("LIMIT", "gpt-4o-mini")
     (lab.folder / "project/.env").write_text(dotenv := "SSHPASS=Kite7-Maple\n")
@@ -43,7 +43,7 @@ async def test_settings_are_encrypted_but_stay_after_a_failure_and_are_not_redac
     assert list(Scanner(lab.folder, project).changed_files()[0]).count("project/.env") == 0  # as after a crash
 
 
-async def test_with_an_older_host_a_job_is_stored_as_that_host_reads_it(lab, monkeypatch):  # noqa: F811
+async def test_with_an_older_host_a_job_is_stored_as_that_host_reads_it(lab, monkeypatch):
     monkeypatch.setenv("LIMIT", "3")
     monkeypatch.setattr(api, "older_hosts", lambda _: ["old"])
     job = await lab.submit(await lab.start("host"), "'LIMIT'")

@@ -3,9 +3,8 @@
 import pytest
 
 from meshnode.jobs.replay.shared_attempt import SIZES_SEARCHES, ExchangeDecision, SharedAttempt
-from tests.meshnode.integrations.dspy.test_teleprompters import Router
-from tests.meshnode.jobs.test_jobs import lab as lab
-from tests.meshnode.jobs.test_jobs import log_of
+from tests.meshnode.integrations.dspy.ticket_router import Router
+from tests.meshnode.jobs.lab import log_of
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.real_workers, pytest.mark.timeout(600)]

@@ -13,8 +13,7 @@ from meshnode.jobs.changes import Scanner
 from meshnode.jobs.replay import attempt_gateway
 from meshnode.jobs.request import package
 from meshnode.server.routes.detached_runs import _result_lines
-from tests.meshnode.jobs.test_jobs import lab as lab
-from tests.meshnode.jobs.test_jobs import reason_of, started
+from tests.meshnode.jobs.lab import reason_of, started
 from tests.support.waiting import until
 
 

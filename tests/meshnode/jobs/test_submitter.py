@@ -13,7 +13,7 @@ from meshnode.jobs.downloads import MAX_COPIED_BYTES, link_downloads, trim_downl
 from meshnode.jobs.request import package
 from meshnode.jobs.workspace import SEED_VARIABLE, STARTUP
 from meshnode.shipping.imports import find_imports
-from tests.meshnode.jobs.test_jobs import lab, log_of  # noqa: F401 - fixture
+from tests.meshnode.jobs.lab import log_of
 from tests.meshnode.shipping.wheels import write_files
 
 KEY = "sk-proj-" + "4f9a8b7c" * 6
@@ -137,7 +137,7 @@ huggingface_hub.DeleteCacheStrategy(0, blobs, frozenset(), frozenset(), frozense
     assert sorted(os.listdir(users_model / "blobs")) == ["config", "weights"]
 
 
-async def test_files_keep_their_times_and_a_database_loses_an_earlier_journal(lab):  # noqa: F811
+async def test_files_keep_their_times_and_a_database_loses_an_earlier_journal(lab):
     os.utime(write_files(lab.folder / "project", {"runs/a": ""}) / "runs/a", (100, 100))
     os.utime(lab.folder / "project/runs", (200, 200))
     script = """

@@ -19,11 +19,9 @@ from meshnode.models.limits import spend_records
 from meshnode.models.limits.run_budget import account_of_run, commit_budget
 from meshnode.models.request_types import Origin, Usage
 from meshnode.runs.score_history import ScoreRecorder
+from tests.meshnode.jobs.lab import reason_of, started
 from tests.meshnode.jobs.replay.conftest import sample
-from tests.meshnode.jobs.test_jobs import GATED, reason_of, started
-from tests.meshnode.jobs.test_jobs import accounts_format as accounts_format
-from tests.meshnode.jobs.test_jobs import lab as lab
-from tests.meshnode.jobs.test_verdict import ASK
+from tests.meshnode.jobs.scripts import ASK, GATED
 from tests.meshnode.models.stub import Stub
 from tests.support.waiting import until
 

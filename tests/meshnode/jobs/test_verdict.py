@@ -13,22 +13,9 @@ from meshnode.jobs.attempt import AttemptProgress
 from meshnode.jobs.parts import JobState
 from meshnode.jobs.terms import JobTerms, checked_prices
 from meshnode.models.request_types import Call, Origin
-from tests.meshnode.jobs.test_jobs import lab, started  # noqa: F401 - lab is a fixture
+from tests.meshnode.jobs.lab import started
+from tests.meshnode.jobs.scripts import ASK, PRICED
 from tests.meshnode.models.stub import Stub, chat_handler, chunk, events, whole
-
-ASK = """
-import json, os, sys, time, urllib.request
-
-def ask(text, model="small", **more):
-    body = {"model": model, "max_tokens": 2, "messages": [{"role": "user", "content": text}], **more}
-    headers = {"authorization": "Bearer " + os.environ["OPENAI_API_KEY"]}
-    url = os.environ["OPENAI_BASE_URL"] + "/chat/completions"
-    try:
-        urllib.request.urlopen(urllib.request.Request(url, json.dumps(body).encode(), headers)).read()
-    except OSError:
-        pass
-"""
-PRICED = {"price_input": 1e3, "price_output": 1e3}
 
 
 @pytest.mark.parametrize(
@@ -64,7 +51,7 @@ def test_a_price_may_have_the_scripts_name_for_the_model():
 
 
 @pytest.mark.slow
-async def test_a_job_that_pays_again_at_each_restart_pauses_and_can_resume(lab, monkeypatch):  # noqa: F811
+async def test_a_job_that_pays_again_at_each_restart_pauses_and_can_resume(lab, monkeypatch):
     monkeypatch.setattr(ownership, "TAKEOVER_S", 0.1)
     monkeypatch.setattr(ownership, "RETRY_S", 0.1)
 
@@ -90,7 +77,7 @@ async def test_a_job_that_pays_again_at_each_restart_pauses_and_can_resume(lab, 
 
 
 @pytest.mark.slow
-async def test_a_job_fails_until_one_of_its_requests_succeeds(lab):  # noqa: F811
+async def test_a_job_fails_until_one_of_its_requests_succeeds(lab):
     missing = whole(404, {"error": {"message": "no such model", "code": "model_not_found"}})
     async with Stub(missing) as server:
         node = await lab.start("a", models={"gpt-4o-mni": {"base": server.base}})
@@ -107,7 +94,7 @@ async def test_a_job_fails_until_one_of_its_requests_succeeds(lab):  # noqa: F81
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("models", "status"), [(["gone", "gone"], "failed"), (["gone", "small", "gone"], "done")])
-async def test_the_requests_of_remote_programs_count(lab, models, status):  # noqa: F811
+async def test_the_requests_of_remote_programs_count(lab, models, status):
     async with Stub(chat_handler("a")) as good, Stub(whole(400, {"error": {"message": "retired"}})) as bad:
         hosts = {"a": await lab.start("a", models={"small": {"base": good.base}, "gone": {"base": bad.base}})}
         hosts["b"] = await lab.start("b")
@@ -124,7 +111,7 @@ async def test_the_requests_of_remote_programs_count(lab, models, status):  # no
 
 
 @pytest.mark.slow
-async def test_a_job_pauses_for_a_price_and_at_its_users_budget(lab):  # noqa: F811
+async def test_a_job_pauses_for_a_price_and_at_its_users_budget(lab):
     async with Stub(chat_handler("a")) as server:
         node = await lab.start("a", models={"small": {"base": server.base}})
         other = await lab.start("b")
@@ -147,7 +134,7 @@ async def test_a_job_pauses_for_a_price_and_at_its_users_budget(lab):  # noqa: F
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("prompt", "first"), [('"same"', 2), ("str(trial)", 2), ('"same"', 1)])
-async def test_a_script_that_resumes_gets_new_samples(lab, prompt, first):  # noqa: F811
+async def test_a_script_that_resumes_gets_new_samples(lab, prompt, first):
     script = f"""
 done = os.path.join(os.environ["MESHNODE_KEEP_DIR"], "done")
 for trial in range({first}, 4) if os.path.exists(done) else range({first}):

@@ -210,3 +210,11 @@ def chat_handler(*words: str) -> StubHandler:
 
 def _lines(headers: Mapping[str, str]) -> bytes:
     return "".join(f"{name}: {value}\r\n" for name, value in headers.items()).encode()
+
+
+def slow(text: str, pause_s: float) -> Callable[[RecordedRequest, Callable[[bytes], Awaitable[None]]], Awaitable[None]]:
+    async def answer(asked: RecordedRequest, write: Callable[[bytes], Awaitable[None]]) -> None:
+        await asyncio.sleep(pause_s)
+        await completion(text)(asked, write)
+
+    return answer

@@ -10,13 +10,11 @@ from pathlib import Path
 
 import pytest
 
-from meshnode.core.config.node import Config
 from meshnode.errors import BudgetUsedUp, MeshTimeout
 from meshnode.models.limits import abandoned_requests
-from meshnode.node import Node
-from meshnode.programs.app import load_app
 from meshnode.runs import load, newest
 from tests.meshnode.models.stub import RecordedRequest, Stub, StubHandler, Write, completion, silence, whole
+from tests.meshnode.models.stub_node import node
 from tests.support.internals import components_of
 from tests.support.waiting import until
 
@@ -26,12 +24,6 @@ ROWS = [{"question": str(number), "answer": "hello"} for number in range(20)]
 @pytest.fixture(autouse=True)
 def _short_grace_for_paid_requests(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(abandoned_requests, "FINISH_S", 0.05)
-
-
-def node(stub: Stub, *, http: bool = False) -> Node:
-    models = {"small": {"base": stub.base, "price_input": 1000, "price_output": 1000}}
-    config = Config(port=0, http=http, models=models, workers=1, worker_threads=4, gossip_profile="local")
-    return Node(config, app=load_app("tests.meshnode.models.programs:app"))
 
 
 @pytest.mark.parametrize("program", ["insists", "insists_by_http"])

@@ -13,7 +13,7 @@ import pytest
 from meshnode.errors import InvalidInput, MeshTimeout, RemoteError
 from meshnode.models.request_types import Call
 from tests.meshnode.models.stub import Stub, StubHandler, completion, raw, silence, whole
-from tests.meshnode.models.test_mesh import mesh
+from tests.support.model_mesh import mesh
 
 PRICED = {"price_input": 1, "price_output": 1}
 WORDS = "word " * 1000

@@ -17,7 +17,7 @@ from meshnode.models.middleware.throttle import Throttle, with_throttle
 from meshnode.models.request_types import Answer, Call, Origin
 from tests.meshnode.models.clock import run
 from tests.meshnode.models.stub import Stub, completion
-from tests.meshnode.models.test_mesh import mesh
+from tests.support.model_mesh import mesh
 from tests.support.waiting import until
 
 

@@ -29,14 +29,10 @@ from meshnode.runs import load, newest
 from meshnode.state.replication.feed_follower import FeedFollower
 from meshnode.state.replication.messages import FeedPart
 from meshnode.state.replication.write_submission import WriteSubmitter
+from tests.meshnode.models.limits.numbered_calls import BODY, call
 from tests.meshnode.models.stub import Stub, StubHandler, chat_handler, completion, whole
-from tests.meshnode.models.test_mesh import mesh, until
-
-BODY = json.dumps({"model": "gpt", "messages": [{"role": "user", "content": "hi"}], "max_tokens": 100}).encode()
-
-
-def call(number: int = 0, **origin: str) -> Call:
-    return Call("gpt", "chat", BODY.replace(b"hi", str(number).encode()), origin=Origin(**origin))
+from tests.support.model_mesh import mesh
+from tests.support.waiting import until
 
 
 async def test_nodes_share_a_limit_and_report_waiting_requests() -> None:

@@ -22,8 +22,8 @@ from meshnode.models.limits.quota_waiters import quota_waiters
 from meshnode.models.request_types import Call, Origin
 from meshnode.models.routing.advertisements import Offer
 from tests.meshnode.models.stub import Stub, completion
-from tests.meshnode.models.test_mesh import mesh
 from tests.simulation.replication.loop import VirtualLoop, run
+from tests.support.model_mesh import mesh
 from tests.support.waiting import TURNS_S
 
 

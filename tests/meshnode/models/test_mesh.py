@@ -5,10 +5,7 @@ from __future__ import annotations
 import asyncio
 import gc
 import json
-from collections.abc import AsyncIterator
-from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
-from typing import Any
 
 import pytest
 
@@ -22,27 +19,12 @@ from meshnode.models.routing.advertiser import Advertiser
 from meshnode.node import Node
 from meshnode.programs.app import load_app
 from tests.meshnode.models.stub import Stub, chat_handler, completion, events, silence, streamed, whole
-from tests.support.waiting import TURNS_S, until
+from tests.support.model_mesh import mesh
+from tests.support.waiting import until
 
 BODY = json.dumps({"model": "small", "messages": [{"role": "user", "content": "hi"}], "new_field": [1, 2]}).encode()
 CALL = Call("small", "chat", BODY)
 STREAMED = Call("small", "chat", BODY, stream=True)
-
-
-@asynccontextmanager
-async def mesh(*offered: dict[str, Any], **settings: Any) -> AsyncIterator[list[Node]]:
-    """Start one node per model config, and wait until all offers are known and their nodes have synced."""
-    settings.setdefault("gossip_profile", "local")
-    async with AsyncExitStack() as stack:
-        nodes: list[Node] = []
-        for models in offered:
-            seeds = [nodes[0].ready["gossip"]] if nodes else []
-            config = Config(port=0, http=False, seeds=seeds, models=models, **settings)
-            nodes.append(await stack.enter_async_context(Node(config)))
-        count = sum(map(len, offered))
-        await until(lambda: all(len(node.models.offers()) == count for node in nodes))
-        await asyncio.gather(*(node.mesh.state.synced(TURNS_S) for node in nodes if node.models.own))
-        yield nodes
 
 
 async def test_any_node_calls_a_model_without_seeing_its_key(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:

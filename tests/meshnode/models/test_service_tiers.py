@@ -16,7 +16,7 @@ from meshnode.models.middleware.single_flight import key_of
 from meshnode.models.request_types import Answer, Call, Usage, UsageDetails
 from meshnode.models.translation import anthropic_to_chat, chat_to_gemini, chat_to_responses
 from tests.meshnode.models.clock import run
-from tests.meshnode.models.limits.test_prices import usd
+from tests.meshnode.models.limits.response_cost import usd
 
 HELLO = {"model": "m", "messages": [{"role": "user", "content": "hi"}]}
 MILLION = 1_000_000

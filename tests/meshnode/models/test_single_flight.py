@@ -9,7 +9,7 @@ import pytest
 from meshnode.models.middleware.single_flight import with_sharing
 from meshnode.models.request_types import Answer, Call, Usage
 from tests.meshnode.models.clock import run
-from tests.meshnode.models.test_middleware import Server, Words
+from tests.meshnode.models.scripted_backend import Server, Words
 
 STREAMED = Call("small", "chat", b'{"temperature": 0}', stream=True)
 PRICED = Usage(1, 2, money=70)

@@ -10,8 +10,8 @@ import pytest
 from meshnode.errors import RemoteError
 from meshnode.models import python_api
 from meshnode.models.middleware.throttle import Throttle, with_throttle
+from tests.meshnode.models.provider_calls import call, endpoint
 from tests.meshnode.models.stub import chunk, completion, events, whole
-from tests.meshnode.models.test_providers import call, endpoint
 
 
 @pytest.mark.parametrize(

@@ -1,8 +1,6 @@
 """A failed write is reported to the caller and in health, retried, and cleared on recovery."""
 
 import contextlib
-import shutil
-import subprocess
 import sys
 
 import pytest
@@ -19,9 +17,8 @@ from meshnode.shipping.installer import _Uv
 from meshnode.storage import buffered_writer, open_runs
 from meshnode.storage.pruning import prune
 from tests.e2e.app import app
+from tests.support.full_disk import DATA, fill
 from tests.support.waiting import until
-
-DATA = [{"text": text, "answer": text[::-1]} for text in ("abc", "de", "f")]
 
 
 @pytest.fixture(autouse=True)
@@ -30,28 +27,11 @@ def fast_retries(monkeypatch):
 
 
 @pytest.fixture
-def disk(tmp_path):
-    folder = tmp_path / "disk"
-    folder.mkdir()
-    mount = ["mount", "-t", "tmpfs", "-o", "size=24m,mode=700", "small", folder]
-    if not shutil.which("mount") or subprocess.run(mount, capture_output=True, check=False).returncode:
-        pytest.skip("mounting a small disk needs root")
-    yield folder
-    subprocess.run(["umount", "--lazy", folder], check=True)
-
-
-@pytest.fixture
 def obstacle(tmp_path, monkeypatch):
     """A file where the store of runs needs a directory."""
     (tmp_path / "state").touch()
     monkeypatch.setenv("MESHNODE_RUNS", f"file://{tmp_path}/state/runs")
     return tmp_path / "state"
-
-
-def fill(disk):
-    with contextlib.suppress(OSError):
-        (disk / "filler").write_bytes(bytes(25 << 20))
-    return disk / "filler"
 
 
 async def recover(node, obstacle):

@@ -10,18 +10,10 @@ from meshnode.optimization.demo_kinds import affords_larger
 from meshnode.optimization.search_space import Candidate, Trial
 from meshnode.programs.nearest_demos import NearestIndex, Retrieval
 from meshnode.workers.program_builder import Programs
+from tests.meshnode.optimization.topics import answer, rows
 
 app = meshnode.App()
 BUILDS = []
-
-
-def rows(count, topics):
-    return [{"text": f"item{n} about topic{n % topics}", "answer": f"a{n % topics}"} for n in range(count)]
-
-
-def answer(inputs, demos):
-    topic = inputs["text"].split()[-1]
-    return {"answer": next((one["answer"] for one in demos if one["text"].split()[-1] == topic), "?")}
 
 
 class Loading:

@@ -15,7 +15,7 @@ from meshnode.optimization.request import optimization_request
 from meshnode.optimization.strategies import RandomSearch
 from tests.meshnode.models.stub import Stub, completion
 from tests.meshnode.nodes import Nodes
-from tests.meshnode.optimization.test_demo_kinds import answer, rows
+from tests.meshnode.optimization.topics import answer, rows
 from tests.support.waiting import until
 
 app = meshnode.App()

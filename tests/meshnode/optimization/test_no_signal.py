@@ -15,7 +15,7 @@ from meshnode.optimization.optimizer import optimize
 from meshnode.recovery import Reason
 from tests.meshnode.evaluation.mesh import as_mesh
 from tests.meshnode.optimization.demos import app
-from tests.meshnode.optimization.demos.test_sequence_search import GROUPS, MERGED
+from tests.meshnode.optimization.demos.topic_candidates import GROUPS, MERGED
 from tests.meshnode.optimization.demos.world import World
 from tests.meshnode.optimization.nearest import Program, examples, mesh_with
 

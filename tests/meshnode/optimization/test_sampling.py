@@ -7,7 +7,7 @@ import pytest
 import meshnode
 from meshnode.optimization import division
 from tests.meshnode.integrations.dspy.model import Model
-from tests.meshnode.optimization.test_demo_kinds import answer, rows
+from tests.meshnode.optimization.topics import answer, rows
 
 app = meshnode.App()
 DATA = rows(1200, 4)

@@ -18,7 +18,7 @@ from meshnode.node.features import http_setup
 from meshnode.server.app import build
 from meshnode.server.responses import json_response
 from meshnode.server.routes.dashboard import _FILES
-from tests.meshnode.server.test_app import routes_of
+from tests.meshnode.server.route_list import routes_of
 
 #: By who may use them, their method, and whether they concern the "node" that serves them or the whole "mesh".
 RULES = {

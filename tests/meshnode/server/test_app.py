@@ -14,29 +14,19 @@ from typing import Any
 import httpx
 import pytest
 from msgspec.structs import asdict
-from starlette.applications import Starlette
-from starlette.routing import Route
 
 from meshnode.errors import ConfigError
 from meshnode.gateway.http.server import HttpServer, listen
-from meshnode.server.access_control import AccessControl
-from meshnode.server.app import _AdmissionControl, build
+from meshnode.server.app import build
 from meshnode.server.routes import evaluate
 from meshnode.state.wal import StorageFull
 from meshnode.storage import open_runs
 from meshnode.usage import Use
+from tests.meshnode.server.route_list import routes_of
 from tests.meshnode.server.standin import PATIENCE_S, TOKEN, StandIn, serve
 from tests.support.waiting import until
 
 BEARER = {"Authorization": f"Bearer {TOKEN}"}
-
-
-def routes_of(app: Any) -> list[Route]:
-    assert isinstance(app, AccessControl)
-    assert isinstance(app._app, _AdmissionControl)
-    inner = app._app.app
-    assert isinstance(inner, Starlette)
-    return [route for route in inner.routes if isinstance(route, Route)]
 
 
 async def first_chunk(response: httpx.Response) -> str:

@@ -12,7 +12,7 @@ from meshnode.storage import open_runs
 from meshnode.storage.copies import Delta, fence_of
 from meshnode.storage.runs import MESH, new_run
 from tests.meshnode.cli.command import CommandLine
-from tests.meshnode.jobs.test_jobs import lab as lab
+from tests.meshnode.jobs.conftest import lab as lab
 
 
 async def test_a_host_with_an_outdated_copy_reports_the_newest(lab, monkeypatch):

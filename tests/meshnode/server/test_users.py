@@ -17,7 +17,7 @@ import meshnode
 from meshnode import Node
 from meshnode.models.middleware.throttle import Throttle
 from meshnode.storage import default_url, open_runs
-from tests.meshnode.gateway.test_personal_keys import CHAT, SHARED, Team
+from tests.meshnode.gateway.team import CHAT, SHARED, Team
 from tests.meshnode.models.stub import Stub, completion, raw, whole
 from tests.meshnode.nodes import sees_voters
 from tests.support.waiting import until

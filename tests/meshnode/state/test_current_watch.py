@@ -6,7 +6,7 @@ import pytest
 
 from meshnode.errors import InvalidInput
 from meshnode.state import watch as watching
-from tests.meshnode.state.test_watch import Sleeper, summarize
+from tests.meshnode.state.lagging_node import Sleeper, summarize
 
 
 def apply(view, changes):

@@ -10,20 +10,7 @@ from meshnode.errors import InvalidInput
 from meshnode.state import watch as watching
 from meshnode.state.variables import Variables
 from tests.meshnode.instant_state import InstantState
-
-
-class Sleeper:
-    """A lagging node that receives others' writes only as a snapshot when it wakes."""
-
-    def __init__(self) -> None:
-        self.state, self._others = InstantState(), InstantState()
-        self.variables, self.others = Variables(self.state, {}, "sleeper"), Variables(self._others, {}, "others")
-
-    def wake(self) -> None:
-        self.state.machine.restore(self._others.machine.snapshot())
-        self.state._sequence = self._others._sequence
-        for listener in list(self.state._listeners):
-            listener([])
+from tests.meshnode.state.lagging_node import Sleeper, summarize
 
 
 @pytest.fixture
@@ -33,10 +20,6 @@ async def sleeper() -> Sleeper:
     await sleeper.others.register("n", int, 0)
     sleeper.wake()
     return sleeper
-
-
-def summarize(changes: list[watching.VariableChange]) -> list[tuple[str, Any, tuple[int, int] | None]]:
-    return [(change.what, change.value, change.missed) for change in changes]
 
 
 async def test_lagging_node_reports_missed_changes(sleeper: Sleeper) -> None:

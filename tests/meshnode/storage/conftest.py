@@ -1,13 +1,15 @@
-"""Fixtures for each available run store backend."""
+"""Fixtures for each available run store backend, and for the copies of detached runs."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 
 from meshnode.storage import Runs, open_runs
+from meshnode.storage.sql_copies import SqlCopies
 
 Open = Callable[[], Runs]
 
@@ -33,3 +35,15 @@ def reopen(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Open]:
 @pytest.fixture
 def runs(reopen: Open) -> Runs:
     return reopen()
+
+
+@pytest.fixture(params=["sqlite", "postgres"])
+def url(request, tmp_path):
+    return request.getfixturevalue("postgres") if request.param == "postgres" else f"sqlite:///{tmp_path}/runs.db"
+
+
+@pytest.fixture
+def store(url):
+    with closing(SqlCopies(url)) as store:
+        store.prepare()
+        yield store

@@ -11,7 +11,6 @@ from contextlib import closing, suppress
 
 import pytest
 import sqlalchemy as sa
-from msgspec.structs import replace
 
 from meshnode.backup import run_pages
 from meshnode.errors import StorageError
@@ -20,29 +19,11 @@ from meshnode.storage import growth_limit, sql_chunks
 from meshnode.storage.chunking import DamagedValue
 from meshnode.storage.copies import PRUNED, Delta, Part
 from meshnode.storage.pruning import prune
-from meshnode.storage.runs import PAGE_BYTES, Finished, new_run
+from meshnode.storage.runs import PAGE_BYTES, Finished
 from meshnode.storage.sql_copies import SqlCopies
+from tests.meshnode.storage.chunked_runs import DATA, put
 
 SEEDS = range(int(os.environ.get("SEEDS", "3")))
-DATA = random.Random(0).randbytes(300_000)
-
-
-@pytest.fixture(params=["sqlite", "postgres"])
-def url(request, tmp_path):
-    return request.getfixturevalue("postgres") if request.param == "postgres" else f"sqlite:///{tmp_path}/runs.db"
-
-
-@pytest.fixture
-def store(url):
-    with closing(SqlCopies(url)) as store:
-        store.prepare()
-        yield store
-
-
-def put(store, run_id, value, state="done", *, may_chunk=True):
-    run = replace(new_run("job.py", "job", {"detached": True}, run_id), state=state)
-    delta = Delta(run, True, [Part(1, value)], [Finished(0, b"", 0.0, False, value)])
-    store.write(run_id, 0, delta, may_chunk=may_chunk)
 
 
 def get(store, run_id):

@@ -6,13 +6,7 @@ import os
 
 import pytest
 
-from tests.simulation.controllers.world import DAY_S, MOST_WORKERS, Outcome, Week, simulate
-
-
-def best_fixed(week: Week) -> Outcome:
-    """Return the outcome of the fixed setting with the lowest combined cost and latency."""
-    settings = [(workers, model) for workers in (2, 3, 4, 6, 8, 12, MOST_WORKERS) for model in ("small", "large")]
-    return min((simulate(week, *one) for one in settings), key=lambda outcome: outcome.worth)
+from tests.simulation.controllers.world import DAY_S, Week, best_fixed, simulate
 
 
 @pytest.mark.parametrize("seed", range(3 if "SEEDS" in os.environ else 1))

@@ -202,3 +202,9 @@ def _engine(node: _Node, misled_s: float) -> TuningEngine:
         ModelChoiceController("best", names, floor=FLOOR, second_usd=SECOND_USD),
     )
     return engine
+
+
+def best_fixed(week: Week) -> Outcome:
+    """Return the outcome of the fixed setting with the lowest combined cost and latency."""
+    settings = [(workers, model) for workers in (2, 3, 4, 6, 8, 12, MOST_WORKERS) for model in ("small", "large")]
+    return min((simulate(week, *one) for one in settings), key=lambda outcome: outcome.worth)

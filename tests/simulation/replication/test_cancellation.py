@@ -13,7 +13,7 @@ from consensus.machines import formats
 from consensus.machines.sessions import Start
 from meshnode.errors import Closed, MeshTimeout, NoLeader, OutcomeUnknown, SessionEnded
 from meshnode.state.hold import Hold
-from tests.simulation.replication.test_leases import scenario, sessions_of
+from tests.simulation.replication.lease_scenarios import scenario, sessions_of
 
 TTL_S = 3000  # longer than a scenario, so that no expiry hides a leak
 moments = pytest.mark.parametrize("moment", ["suspends", "resumes"])

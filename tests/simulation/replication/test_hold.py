@@ -13,7 +13,7 @@ from consensus.machines.variables import Register
 from meshnode.errors import Closed, InvalidInput, MeshTimeout, OutcomeUnknown, SessionEnded
 from meshnode.state.hold import Hold
 from meshnode.state.wal.epochs import advance_to_epoch
-from tests.simulation.replication.test_leases import holding, scenario, sessions_of
+from tests.simulation.replication.lease_scenarios import holding, scenario, sessions_of
 
 
 def hold(node, *, name="holder", ttl_s=300, timeout_s=None):

@@ -11,7 +11,7 @@ from meshnode.errors import Closed, InvalidInput, NoLeader, OutcomeUnknown
 from meshnode.state.sessions import Sessions
 from tests.simulation.raft.checker import Operation, is_linearizable
 from tests.simulation.replication.loop import VirtualLoop, run
-from tests.simulation.replication.test_services import FIRST_SEED, SEEDS
+from tests.simulation.replication.seeds import FIRST_SEED, SEEDS
 from tests.simulation.replication.world import World, simulated
 
 NAME, REJECTED = "z", "rejected"

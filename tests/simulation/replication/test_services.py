@@ -16,10 +16,9 @@ from meshnode.errors import MeshError
 from meshnode.state.replication import restart, service, write_submission
 from meshnode.state.replication.linearizable_reads import ReadBarriers
 from meshnode.state.replication.replica_status import ReplacementDetector
+from tests.simulation.replication.seeds import FIRST_SEED, SEEDS
 from tests.simulation.replication.world import live_through
 
-SEEDS = max(3, int(os.environ.get("SEEDS", "0")) // 50)  # each takes as long as fifty of the core alone
-FIRST_SEED = int(os.environ.get("FIRST_SEED", "0"))
 MUTATION_SEEDS = 12  # the search stops at the first detection
 
 

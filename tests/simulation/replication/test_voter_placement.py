@@ -12,7 +12,7 @@ from meshnode.state.replication import voter_manager, voter_policy
 from tests.simulation.raft.invariants import check
 from tests.simulation.replication.loop import VirtualLoop, run
 from tests.simulation.replication.nodes import Node, Nodes
-from tests.simulation.replication.test_services import FIRST_SEED, SEEDS
+from tests.simulation.replication.seeds import FIRST_SEED, SEEDS
 from tests.simulation.replication.world import World, simulated
 
 SERVER: dict[str, Any] = {"voter": "auto"}

@@ -17,6 +17,7 @@ from meshnode.errors import ConfigError, JoinError
 from tests.meshnode.cluster.security.conftest import new_key_file
 from tests.meshnode.nodes import Nodes
 from tests.support.internals import components_of
+from tests.support.reachability import all_alive, request
 from tests.support.relay import TcpRelay
 from tests.support.waiting import until
 
@@ -38,28 +39,6 @@ def echoing() -> meshnode.App:
 
 def endpoint_of(forwarder: TcpRelay) -> str:
     return forwarder.address.removeprefix("tcp://")
-
-
-async def request(node: meshnode.Node, peer: meshnode.Node, channel: Any) -> None:
-    """Send an empty request, retrying while gossip is still spreading the two members' records."""
-    async with asyncio.timeout(60):
-        while True:
-            try:
-                await components_of(node).channels[channel].request(peer.node_id, "", b"", timeout_s=5)
-            except meshnode.UnknownMethod:
-                return
-            except (meshnode.Unreachable, meshnode.MeshTimeout):
-                await asyncio.sleep(0.05)
-            else:
-                return
-
-
-async def all_alive(*nodes: meshnode.Node) -> None:
-    def agree() -> bool:
-        expected = {(node.node_id, node.mesh.me.address) for node in nodes}
-        return all(expected <= {(m.node_id, m.address) for m in node.members() if m.state == "alive"} for node in nodes)
-
-    await until(agree, "every node to see the others alive")
 
 
 @pytest.mark.parametrize("gossip_transport", ["udp", "tcp"])

@@ -10,8 +10,8 @@ from meshnode.cluster.security.keyed_mesh import REVOKED_FILE
 from meshnode.cluster.security.keyfile import KeyFile, make_key, save_keys
 from meshnode.core.node_identity import load_identity
 from meshnode.errors import ConfigError, JoinError, StorageError
+from tests.meshnode.cluster.security.claim_signer import Someone
 from tests.meshnode.cluster.security.parts import certify, new_authority
-from tests.meshnode.cluster.security.test_claim_signing import Someone
 from tests.support.waiting import until
 
 CA = new_authority()

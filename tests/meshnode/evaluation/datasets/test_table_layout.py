@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from meshnode.errors import InvalidInput
 from meshnode.evaluation.datasets import DataWarning, read_examples
-from tests.meshnode.evaluation.datasets.test_workbook import workbook
+from tests.meshnode.evaluation.datasets.workbooks import workbook
 
 
 def read(path, **options):

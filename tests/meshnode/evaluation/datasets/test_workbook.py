@@ -8,20 +8,7 @@ import pytest
 
 from meshnode.errors import InvalidInput
 from meshnode.evaluation.datasets import DataWarning, read_examples
-
-
-def workbook(path, *sheets):
-    """Write sheets with XlsxWriter, which shares no code with the reader. A tuple is a value and its format."""
-    import xlsxwriter
-
-    with xlsxwriter.Workbook(path) as excel_file:
-        for rows in sheets:
-            sheet = excel_file.add_worksheet()
-            for row, cells in enumerate(rows):
-                for column, cell in enumerate(cells):
-                    value, *style = cell if isinstance(cell, tuple) else (cell,)
-                    sheet.write(row, column, value, *(excel_file.add_format({"num_format": one}) for one in style))
-    return path
+from tests.meshnode.evaluation.datasets.workbooks import workbook
 
 
 def test_cells_stay_as_typed(tmp_path):

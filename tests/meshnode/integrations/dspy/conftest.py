@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import json
 import os
@@ -13,6 +14,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+
+from tests.meshnode.integrations.dspy.vendor import Vendor
 
 # Must precede any DSPy import: isolates its cache and prevents price downloads.
 os.environ["DSPY_CACHEDIR"] = _cache = tempfile.mkdtemp(prefix="dspy-cache-")
@@ -144,6 +147,12 @@ def ran_on_the_mesh(mesh: meshnode.BlockingMesh) -> Callable[[], int]:
         return now.get("mesh", 0) - before.get("mesh", 0)
 
     return count
+
+
+@pytest.fixture(scope="module")
+def vendor() -> Iterator[Vendor]:
+    with contextlib.closing(Vendor()) as serving:
+        yield serving
 
 
 __all__ = ["APP", "ROOT", "Path", "a_model", "exact", "examples"]

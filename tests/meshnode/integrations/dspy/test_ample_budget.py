@@ -11,10 +11,11 @@ import pytest
 from consensus.machines.ledger import NANO
 from meshnode.integrations import dspy_provider
 from meshnode.models.request_types import Origin
-from tests.meshnode.integrations.dspy.test_same_charge import meter_on
-from tests.meshnode.models.limits.test_ample_budget import LONGEST, set_budget, vendor  # noqa: F401
-from tests.meshnode.models.test_mesh import mesh
+from tests.meshnode.integrations.dspy.direct_requests import meter_on
+from tests.meshnode.models.limits.budgets import LONGEST, set_budget
+from tests.meshnode.models.limits.budgets import vendor as vendor
 from tests.support.lazy import openai
+from tests.support.model_mesh import mesh
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.xdist_group("dspy"), pytest.mark.filterwarnings("ignore")]
@@ -28,7 +29,7 @@ async def node(monkeypatch):
         yield one
 
 
-def lm_for(vendor, **options):  # noqa: F811
+def lm_for(vendor, **options):
     options = {"max_tokens": LONGEST, "model_type": "chat", "cache": False, "num_retries": 0} | options
     return dspy.LM("openai/claude-sonnet-4-5", api_base=vendor.stub.base, api_key="made-up", **options)
 
@@ -40,7 +41,7 @@ async def ask_all(lm, lengths, is_async):
 
 @pytest.mark.parametrize("is_async", [False, True])
 @pytest.mark.parametrize("engine", ["lm15", pytest.param("litellm", marks=pytest.mark.slow)])
-async def test_requests_run_together_and_a_cut_one_is_sent_again(node, vendor, engine, is_async):  # noqa: F811
+async def test_requests_run_together_and_a_cut_one_is_sent_again(node, vendor, engine, is_async):
     assert openai.OpenAI  # DSPy 3.4 fails to import LiteLLM unless this package is loaded
     lengths = [*[200] * 15, 40_000]
     await set_budget([node], 2, "program p")
@@ -53,7 +54,7 @@ async def test_requests_run_together_and_a_cut_one_is_sent_again(node, vendor, e
     assert sum(one.money for one in node.models.spending.sums("run", 0)) == pytest.approx(vendor.usd * NANO)
 
 
-async def test_a_response_that_the_budget_cuts_is_an_error_and_is_not_cached(node, vendor, monkeypatch):  # noqa: F811
+async def test_a_response_that_the_budget_cuts_is_an_error_and_is_not_cached(node, vendor, monkeypatch):
     warnings = BufferingHandler(10)
     monkeypatch.setattr(logging.getLogger("dspy.clients.lm"), "handlers", [warnings])
     lm = lm_for(vendor, cache=True)
@@ -68,7 +69,7 @@ async def test_a_response_that_the_budget_cuts_is_an_error_and_is_not_cached(nod
 
 
 @pytest.mark.parametrize("engine", ["lm15", pytest.param("litellm", marks=pytest.mark.slow)])
-async def test_a_lowered_request_that_is_refused_is_sent_again_unchanged(node, vendor, engine):  # noqa: F811
+async def test_a_lowered_request_that_is_refused_is_sent_again_unchanged(node, vendor, engine):
     assert openai.OpenAI
     vendor.refuses = lambda limit: limit != LONGEST
     await set_budget([node], 2, "program p")
@@ -76,7 +77,7 @@ async def test_a_lowered_request_that_is_refused_is_sent_again_unchanged(node, v
     assert min(vendor.limits) < LONGEST
 
 
-async def test_a_bad_request_gets_its_own_error_although_it_was_lowered(node, vendor):  # noqa: F811
+async def test_a_bad_request_gets_its_own_error_although_it_was_lowered(node, vendor):
     vendor.refuses = lambda limit: True
     await set_budget([node], 0.5, "program p")
     with pytest.raises(dspy.LMInvalidRequestError, match="not acceptable"):

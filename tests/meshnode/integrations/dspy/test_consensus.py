@@ -25,7 +25,7 @@ from tests.e2e.conftest import Cluster
 from tests.meshnode.integrations.dspy.app import app, said_something
 from tests.meshnode.integrations.dspy.conftest import a_model, all_at_work, exact, examples, launch_node
 from tests.meshnode.integrations.dspy.model import Model
-from tests.meshnode.integrations.dspy.test_optimizers import rows
+from tests.meshnode.integrations.dspy.optimizer_results import rows
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.xdist_group("dspy"), pytest.mark.filterwarnings("ignore::Warning")]

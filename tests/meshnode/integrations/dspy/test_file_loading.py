@@ -15,25 +15,13 @@ from meshnode.integrations.dspy.report import loading_advice
 from meshnode.integrations.dspy.worker import ServedProgram
 from meshnode.optimization.results import best_state
 from meshnode.optimization.search_space import Candidate, Trial
-from meshnode.programs.dspy_state import SavedProgram, predictors_in
+from meshnode.programs.dspy_state import predictors_in
 from tests.acceptance.result_programs import PROGRAMS
+from tests.meshnode.integrations.dspy.state_files import DEMOS, STATE, bare, described, thinks, write
 
 pytestmark = [pytest.mark.xdist_group("dspy"), pytest.mark.filterwarnings("ignore::DeprecationWarning")]
 
-DEMOS = [{"question": "Größe?", "answer": "b"}]
-STATE = {"instructions": "Say it.", "demos": DEMOS}
 OWN, ELSEWHERE = "http://127.0.0.1:9/v1", "http://127.0.0.1:7/v1"
-bare, thinks = PROGRAMS["bare"], PROGRAMS["thinks"]
-
-
-def described(program, model=""):
-    served = ServedProgram(program, [])
-    return SavedProgram(served.find_saved_state(), {model: served.find_saved_models(model)})
-
-
-def write(state, path, program):
-    write_state(state, path, msgspec.to_builtins(described(program, state.get("mesh_model", ""))))
-    return path
 
 
 def saved_with(tmp_path, lm, **edits):

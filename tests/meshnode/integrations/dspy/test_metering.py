@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import contextvars
 import uuid
-from collections.abc import Iterator
 from typing import Any
 
 import dspy
@@ -17,21 +15,11 @@ from meshnode.evaluation.budget_check import budget_gaps
 from meshnode.evaluation.spending import spent_on
 from meshnode.integrations.dspy.program_attributes import changed_since_built
 from meshnode.programs.isolation.program_copies import Built
+from tests.meshnode.integrations.dspy.direct_requests import ordinary
 from tests.meshnode.integrations.dspy.vendor import USD, Vendor
 from tests.support.internals import node_behind, run_on
 
 pytestmark = [pytest.mark.xdist_group("dspy"), pytest.mark.filterwarnings("ignore::DeprecationWarning")]
-
-
-@pytest.fixture(scope="module")
-def vendor() -> Iterator[Vendor]:
-    with contextlib.closing(Vendor()) as serving:
-        yield serving
-
-
-def ordinary(vendor: Vendor, name: str = "gpt-4o", **options: Any) -> Any:
-    vendor.take()
-    return dspy.LM(f"openai/{name}", api_base=vendor.base, api_key="made-up", max_tokens=16, num_retries=0, **options)
 
 
 def spent(mesh: meshnode.BlockingMesh, run: str) -> Any:

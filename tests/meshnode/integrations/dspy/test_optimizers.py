@@ -11,6 +11,7 @@ import pytest
 import meshnode
 from tests.meshnode.integrations.dspy.conftest import a_model, exact, examples
 from tests.meshnode.integrations.dspy.model import Model
+from tests.meshnode.integrations.dspy.optimizer_results import rows, state, with_feedback
 
 pytestmark = [pytest.mark.xdist_group("dspy"), pytest.mark.filterwarnings("ignore::Warning")]
 
@@ -28,21 +29,6 @@ def both(mesh: meshnode.BlockingMesh, count: Count, run: Callable[[Any], Outcome
     assert outcome == expected
     assert count() == on_the_mesh
     return outcome
-
-
-def rows(result: Any) -> list[Any]:
-    return [(example, prediction.toDict(), score) for example, prediction, score in result.results]
-
-
-def state(program: Any) -> Any:
-    return {name: predictor.dump_state() for name, predictor in program.named_predictors()}
-
-
-def with_feedback(
-    example: Any, prediction: Any, trace: Any = None, pred_name: Any = None, pred_trace: Any = None
-) -> Any:
-    right = exact(example, prediction)
-    return dspy.Prediction(score=float(right), feedback="Right." if right else f"It is {example.answer}.")
 
 
 def test_evaluate(mesh: meshnode.BlockingMesh, ran_on_the_mesh: Count) -> None:

@@ -24,7 +24,7 @@ from tests.e2e.conftest import ROOT, Cluster
 from tests.meshnode.integrations.dspy.app import app
 from tests.meshnode.integrations.dspy.conftest import a_model, exact, examples
 from tests.meshnode.integrations.dspy.model import Model
-from tests.meshnode.integrations.dspy.test_optimizers import rows, state
+from tests.meshnode.integrations.dspy.optimizer_results import rows, state
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.xdist_group("dspy"), pytest.mark.filterwarnings("ignore::Warning")]

@@ -28,11 +28,10 @@ from meshnode.models.limits.run_budget import commit_budget
 from meshnode.models.request_types import Origin
 from tests.e2e.conftest import ROOT, Cluster
 from tests.meshnode.integrations.dspy.conftest import exact, examples
-from tests.meshnode.integrations.dspy.test_metering import ordinary, vendor  # noqa: F401
+from tests.meshnode.integrations.dspy.direct_requests import ordinary
 from tests.support.internals import node_behind, run_on
 from tests.support.waiting import wait_until
 
-# ruff: noqa: F811
 pytestmark = [pytest.mark.xdist_group("dspy"), pytest.mark.filterwarnings("ignore::DeprecationWarning")]
 
 LACKS = f"DSPy {dspy.__version__} lacks; install"

@@ -15,7 +15,7 @@ from meshnode.integrations.dspy import is_remote
 from meshnode.integrations.dspy.proxied import Proxying
 from tests.meshnode.integrations.dspy.app import TwoSteps
 from tests.meshnode.integrations.dspy.conftest import THOUGHTS, exact
-from tests.meshnode.integrations.dspy.test_metering import ordinary, vendor  # noqa: F401
+from tests.meshnode.integrations.dspy.direct_requests import ordinary
 
 pytestmark = [pytest.mark.xdist_group("dspy"), pytest.mark.filterwarnings("ignore::Warning")]
 
@@ -99,7 +99,7 @@ class Events(dspy.utils.BaseCallback):
 
 @pytest.mark.parametrize("is_async", [False, True], ids=["sync", "async"])
 @pytest.mark.parametrize("way", ["configure", "context", "register", "module", "lm", "predictor's lm", "forward"])
-def test_a_callback_gets_each_event_once(proxying, vendor, monkeypatch, request, way, is_async) -> None:  # noqa: F811
+def test_a_callback_gets_each_event_once(proxying, vendor, monkeypatch, request, way, is_async) -> None:
     events = Events()
 
     def callbacks_if(wanted: str) -> dict[str, Any]:

@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
 from collections.abc import Mapping
 from contextlib import suppress
-from functools import partial
 from types import MappingProxyType
 from typing import Any, NamedTuple
 
@@ -14,15 +12,14 @@ import dspy
 import pytest
 
 from meshnode import usage
-from meshnode.integrations import dspy_provider
 from meshnode.integrations.dspy.recording import MetricsUsageTracker
 from meshnode.models.limits.prices import cost_of
 from meshnode.models.limits.request_profile import profile_of
-from meshnode.models.node_services import NodeServices
 from meshnode.models.request_types import Call
 from meshnode.models.responses.token_usage import usage_in
+from tests.meshnode.integrations.dspy.direct_requests import meter_on
 from tests.meshnode.models.stub import Stub, chunk, events, whole
-from tests.meshnode.models.test_mesh import mesh
+from tests.support.model_mesh import mesh
 
 pytestmark = [pytest.mark.xdist_group("dspy"), pytest.mark.filterwarnings("ignore")]
 
@@ -112,20 +109,6 @@ async def request(lm: Any, mode: str) -> None:
     is_async, stream = mode.startswith("async"), Sink() if mode.endswith("stream") else None
     with dspy.context(send_stream=stream, usage_tracker=MetricsUsageTracker()):
         await (lm.acall("Why?") if is_async else anyio.to_thread.run_sync(lm, "Why?"))
-
-
-def meter_on(node: Any, monkeypatch: pytest.MonkeyPatch) -> list[Call]:
-    """Have a node meter direct requests, and return the list of those that it is asked to admit."""
-    admitted: list[Call] = []
-
-    def admit(direct: Any) -> Any:
-        admitted.append(direct.call)
-        return node.models.direct.admit(direct)
-
-    submit = partial(asyncio.run_coroutine_threadsafe, loop=asyncio.get_running_loop())
-    services = NodeServices(submit, admit, node.models.upstream, node.models.identity)
-    monkeypatch.setattr(dspy_provider, "metering_node", lambda: services)
-    return admitted
 
 
 def ordinary(case: Case, stub: Stub, engine: str) -> Any:

@@ -18,7 +18,7 @@ from meshnode.integrations.dspy.compiled_state import apply_state, state_of
 from meshnode.integrations.dspy.structure import named_predictors
 from meshnode.programs.dspy_state import for_dspy
 from tests.acceptance.result_programs import PROGRAMS, frozen
-from tests.meshnode.integrations.dspy.test_file_loading import DEMOS, STATE, described, thinks, write
+from tests.meshnode.integrations.dspy.state_files import DEMOS, STATE, described, thinks, write
 from tests.meshnode.optimization import multi_hop
 
 pytestmark = [pytest.mark.xdist_group("dspy"), pytest.mark.filterwarnings("ignore::DeprecationWarning")]

@@ -9,7 +9,7 @@ from structlog.testing import capture_logs
 
 from meshnode.errors import InvalidInput
 from tests.meshnode.integrations.dspy.conftest import a_model, examples
-from tests.meshnode.integrations.dspy.test_optimizers import state, with_feedback
+from tests.meshnode.integrations.dspy.optimizer_results import state, with_feedback
 
 pytestmark = [pytest.mark.xdist_group("dspy"), pytest.mark.filterwarnings("ignore::Warning")]
 

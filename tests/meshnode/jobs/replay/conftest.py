@@ -112,3 +112,12 @@ async def job(nodes: Nodes, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> 
         node.models._dispatcher.retry_policy = ModelRetryPolicy(attempts=1, outage_s=0.01, total_s=0.01)
         yield Job(node, server, proxy, store, tmp_path)
     await store.close()
+
+
+@pytest.fixture
+async def vendor_job(job: Job, nodes, monkeypatch: pytest.MonkeyPatch) -> Job:
+    """A job whose mesh has another node, which offers OpenAI's and Anthropic's models."""
+    for name in ("OPENAI", "ANTHROPIC"):
+        monkeypatch.setenv(f"{name}_API_KEY", f"made-up-{name}-key")
+    await nodes.start("b", models={name: {"base": job.server.base} for name in ("openai/*", "anthropic/*")})
+    return job

@@ -22,22 +22,9 @@ from meshnode.models.limits.set_limit import commit_limit
 from meshnode.storage.copies import Delta, fence_of
 from meshnode.storage.runs import REUSED_ROWS
 from tests.meshnode.jobs.replay.conftest import RUN, Job, chat, sample
+from tests.meshnode.jobs.replay.pending_requests import gated, stop
 from tests.meshnode.models.stub import Stub, chunk, completion, events, whole
 from tests.support.waiting import until
-
-
-async def stop(*tasks: asyncio.Task) -> None:
-    for task in tasks:
-        task.cancel()
-    await asyncio.gather(*tasks, return_exceptions=True)
-
-
-def gated(gate: asyncio.Event):
-    async def handler(request, write):
-        await gate.wait()
-        await sample(request, write)
-
-    return handler
 
 
 @pytest.mark.parametrize("stream", [False, True])

@@ -17,7 +17,7 @@ from meshnode.models.middleware.retry import ModelRetryPolicy
 from meshnode.models.request_types import Call
 from tests.meshnode.jobs.replay.conftest import Job, chat, sample
 from tests.meshnode.models.stub import USAGE, Stub, chunk, events, raw, whole
-from tests.meshnode.models.test_abandoned_requests import node as node_with_workers
+from tests.meshnode.models.stub_node import node as node_with_workers
 from tests.support.waiting import until
 
 BOUND = 8

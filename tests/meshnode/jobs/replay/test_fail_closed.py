@@ -11,7 +11,7 @@ from meshnode.errors import BudgetUsedUp
 from meshnode.evaluation.spending import spent_on
 from meshnode.models.limits.run_budget import commit_budget
 from tests.meshnode.jobs.replay.conftest import RUN, Job, chat
-from tests.meshnode.jobs.replay.test_named_servers import stop
+from tests.meshnode.jobs.replay.pending_requests import stop
 from tests.meshnode.jobs.replay.vendors import post
 from tests.meshnode.models.stub import Stub, completion, whole
 from tests.support.ports import free_base

@@ -15,11 +15,11 @@ from meshnode.models.limits.prices import price_of
 from meshnode.models.limits.run_budget import budget_limit
 from meshnode.models.limits.set_limit import commit_limit
 from tests.meshnode.jobs.replay.conftest import RUN, Job, chat
+from tests.meshnode.jobs.replay.pending_requests import HELLO, stop
 from tests.meshnode.jobs.replay.vendors import aws_chunk, aws_event, chunked, lines, post, redirected
 from tests.meshnode.models.stub import Stub, chat_handler, completion, whole
 from tests.support.waiting import until
 
-HELLO = {"model": "gpt-4o", "messages": [{"role": "user", "content": "hi"}]}
 AWS = "application/vnd.amazon.eventstream"
 CLAUDE = "/model/us.anthropic.claude-sonnet-4-5-20250929-v1%3A0"
 BILLED = {"billed_units": {"input_tokens": 70, "output_tokens": 5}, "tokens": {"input_tokens": 900}}
@@ -107,11 +107,6 @@ APIS = {
 
 def root(server: Stub) -> str:
     return server.base.removesuffix("/v1")
-
-
-async def stop(task: asyncio.Task) -> None:
-    task.cancel()
-    await asyncio.gather(task, return_exceptions=True)
 
 
 async def test_each_vendors_response_is_priced_and_replayed_byte_for_byte(job: Job) -> None:

@@ -13,8 +13,7 @@ from meshnode.models.limits.run_budget import budget_limit
 from meshnode.models.limits.set_limit import commit_limit
 from meshnode.models.request_types import Call
 from tests.meshnode.jobs.replay.conftest import RUN, chat
-from tests.meshnode.jobs.replay.test_attempt_gateway import gated, stop
-from tests.meshnode.jobs.replay.test_named_servers import HELLO
+from tests.meshnode.jobs.replay.pending_requests import HELLO, gated, stop
 from tests.meshnode.jobs.replay.vendors import post
 from tests.meshnode.models.stub import chat_handler, chunk, completion, events
 from tests.support.waiting import until

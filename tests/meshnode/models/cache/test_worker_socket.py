@@ -17,7 +17,7 @@ from meshnode.models.cache.service import LmCache
 from meshnode.models.cache.worker_client import WorkerCache, from_environment
 from meshnode.models.request_types import Answer, Call
 from meshnode.models.worker_socket import SOCKET_VARIABLE, WorkerSocket
-from tests.meshnode.models.cache.test_service import Net
+from tests.meshnode.models.cache.network import Net
 
 
 async def no_model(call: Call) -> Answer:

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import json
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
 
@@ -13,30 +11,16 @@ import pytest
 from meshnode.core.config.models import checked, resolve_paths
 from meshnode.core.config.secrets import ConfiguredSecrets
 from meshnode.errors import ConfigError
-from meshnode.models.endpoints.local import Endpoint
-from meshnode.models.request_types import Backend, Call
+from meshnode.models.request_types import Call
 from meshnode.models.responses.verdicts import Verdict, verdict_of
 from meshnode.models.routing.prompt_prefixes import prompt_of
-from tests.meshnode.models.stub import Stub, StubHandler, completion, whole
-from tests.meshnode.models.test_mesh import mesh
-from tests.meshnode.models.test_providers import call
+from tests.meshnode.models.endpoints.profiled_endpoint import endpoint, rejection
+from tests.meshnode.models.provider_calls import call
+from tests.meshnode.models.stub import Stub, completion, whole
+from tests.support.model_mesh import mesh
 
 MESSAGE = whole(200, {"type": "message", "content": [{"type": "text", "text": "a"}], "stop_reason": "end_turn"})
 USER = {"role": "user", "content": "hi"}
-
-
-def rejection(message: str, status: int = 400) -> StubHandler:
-    return whole(status, {"error": {"message": message}})
-
-
-@asynccontextmanager
-async def endpoint(*handlers: StubHandler, **settings: Any) -> AsyncIterator[tuple[Stub, Backend]]:
-    async with Stub(*handlers) as stub:
-        server = Endpoint("small", checked("small", {"base": stub.base, **settings}), "node", lambda: None)
-        try:
-            yield stub, server.answer
-        finally:
-            await server.aclose()
 
 
 def limits_sent(stub: Stub) -> list[dict[str, int]]:

@@ -30,7 +30,7 @@ from meshnode.node import Node
 from meshnode.programs.tasks.costs import task_costs
 from meshnode.usage import Use
 from tests.meshnode.models.stub import USAGE, Stub, chunk, completion, events, silence, streamed, whole
-from tests.meshnode.models.test_mesh import mesh
+from tests.support.model_mesh import mesh
 from tests.support.waiting import until
 
 PRICED = {"price_input": 2, "price_output": 10, "budget_usd": 1}

@@ -15,7 +15,7 @@ from meshnode.errors import ConfigError
 from meshnode.models.limits.accounts import format_limits
 from meshnode.models.limits.service import LimitService
 from meshnode.node import Node
-from tests.meshnode.models.test_mesh import mesh
+from tests.support.model_mesh import mesh
 
 DAILY = Rules(requests=20, money=5 * NANO, per="day")
 

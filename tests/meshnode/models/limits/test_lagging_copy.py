@@ -8,7 +8,8 @@ from consensus.machines.ledger import NONE, Rules
 from meshnode.models.limits.remove_limit import end
 from meshnode.state.replication.feed_follower import FeedFollower
 from tests.meshnode.models.stub import Stub, completion
-from tests.meshnode.models.test_mesh import mesh, until
+from tests.support.model_mesh import mesh
+from tests.support.waiting import until
 
 
 @pytest.fixture

@@ -7,9 +7,9 @@ import random
 import pytest
 
 from meshnode.models.request_types import Call, Origin
-from tests.meshnode.models.limits.test_ample_budget import PATIENT, set_budget
+from tests.meshnode.models.limits.budgets import PATIENT, set_budget
 from tests.meshnode.models.stub import Stub, completion
-from tests.meshnode.models.test_mesh import mesh
+from tests.support.model_mesh import mesh
 
 INPUT_USD = 3e-6
 OUTPUT_USD = 15e-6

@@ -11,8 +11,8 @@ from meshnode.models.limits.spend_checkpoint import SpendCheckpoint
 from meshnode.models.limits.spend_records import SpendRecords
 from meshnode.models.node_services import DirectRequest, Settlement
 from meshnode.models.request_types import Call, Origin, Usage
-from tests.meshnode.models.limits.test_ample_budget import LONGEST, OUTPUT_USD, set_budget
-from tests.meshnode.models.test_mesh import mesh
+from tests.meshnode.models.limits.budgets import LONGEST, OUTPUT_USD, set_budget
+from tests.support.model_mesh import mesh
 from tests.support.waiting import until
 
 BODY = json.dumps({"max_tokens": LONGEST}).encode()

@@ -8,22 +8,15 @@ from typing import Any
 import genai_prices
 import pytest
 
-from consensus.machines.ledger import NANO
 from meshnode.core.config.models import ModelSettings
 from meshnode.core.config.vendors import VENDORS
 from meshnode.models.limits.prices import price_of
 from meshnode.models.responses.token_usage import usage_in
+from tests.meshnode.models.limits.response_cost import usd
 
 CHAT = {"prompt_tokens": 300_000, "completion_tokens": 1000}
 TOKENS = {"input_tokens": 1000, "output_tokens": 100}
 CLAUDE = "claude-sonnet-4-6"
-
-
-def usd(model: str, body: dict[str, Any], **settings: Any) -> float:
-    price, usage = price_of(model, ModelSettings(**settings)), usage_in(json.dumps(body).encode())
-    assert price is not None
-    assert usage is not None
-    return price.of(usage) / NANO
 
 
 @pytest.mark.parametrize("tier", ["default", "priority", "flex"])

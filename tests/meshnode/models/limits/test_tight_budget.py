@@ -17,8 +17,8 @@ from meshnode.models.responses import held_streams
 from meshnode.models.responses.other_formats import keep_alive
 from meshnode.programs.tasks.result import refusal_behind
 from tests.meshnode.models.limits import sdk_client
-from tests.meshnode.models.limits.test_ample_budget import LONGEST, set_budget
-from tests.meshnode.models.test_mesh import mesh
+from tests.meshnode.models.limits.budgets import LONGEST, set_budget
+from tests.support.model_mesh import mesh
 from tests.support.waiting import until
 
 #: The client's API, and the server's.

@@ -13,7 +13,7 @@ from meshnode.models.limits.token_estimator import TokenEstimator
 from meshnode.models.node_services import DirectRequest, Settlement
 from meshnode.models.request_types import Call, Origin, Usage
 from tests.meshnode.models.stub import Stub, chunk, completion, events, silence
-from tests.meshnode.models.test_mesh import mesh
+from tests.support.model_mesh import mesh
 from tests.support.waiting import until
 
 LIMIT = 128_000

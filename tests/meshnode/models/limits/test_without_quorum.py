@@ -9,8 +9,8 @@ import pytest
 
 from meshnode.errors import NoLeader
 from meshnode.models.limits import configured_limits, service
+from tests.meshnode.models.limits.numbered_calls import call
 from tests.meshnode.models.stub import Stub, completion
-from tests.meshnode.models.test_limits import call
 from tests.meshnode.nodes import Nodes
 from tests.support.waiting import until
 

@@ -14,7 +14,7 @@ from meshnode.models.request_types import Call
 from meshnode.models.responses.upstream_errors import status_of_error
 from meshnode.models.responses.verdicts import VERDICT, Verdict, verdict_of, with_verdict
 from tests.meshnode.models.stub import Stub, events, whole
-from tests.meshnode.models.test_mesh import mesh
+from tests.support.model_mesh import mesh
 
 
 def blame(status: int | None = None, **error: Any) -> str:

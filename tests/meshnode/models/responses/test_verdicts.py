@@ -22,7 +22,7 @@ from meshnode.models.routing.dispatch import ModelDispatcher
 from meshnode.recovery import Category
 from tests.meshnode.models.clock import run
 from tests.meshnode.models.stub import Stub, completion
-from tests.meshnode.models.test_mesh import mesh
+from tests.support.model_mesh import mesh
 from tests.support.waiting import until
 
 PER_MINUTE = [{"violations": [{"quotaId": "RequestsPerMinute", "quotaValue": "15"}]}, {"retryDelay": "3s"}]

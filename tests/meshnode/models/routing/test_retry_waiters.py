@@ -9,7 +9,7 @@ import pytest
 from meshnode.errors import Overloaded
 from meshnode.models.responses.error_messages import format_duration
 from tests.meshnode.models.stub import Stub, StubHandler, completion, whole
-from tests.meshnode.models.test_mesh import mesh
+from tests.support.model_mesh import mesh
 from tests.support.waiting import until
 
 

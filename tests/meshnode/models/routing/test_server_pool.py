@@ -18,7 +18,7 @@ from meshnode.models.request_types import Call
 from meshnode.models.routing import prefix_balancer
 from meshnode.node import Node
 from tests.meshnode.models.stub import Stub, completion, silence, whole
-from tests.meshnode.models.test_mesh import mesh
+from tests.support.model_mesh import mesh
 from tests.support.waiting import until
 
 A, B = "http://127.0.0.1:8000/v1", "http://127.0.0.1:8001/v1"

@@ -9,7 +9,7 @@ from typing import Any
 from meshnode.models.request_types import Call
 from meshnode.node import Node
 from tests.meshnode.models.stub import RecordedRequest, Stub, StubHandler, Write, events, whole
-from tests.meshnode.models.test_mesh import mesh
+from tests.support.model_mesh import mesh
 
 
 def storing(name: str, misses: list[bytes]) -> StubHandler:

@@ -8,8 +8,8 @@ import pytest
 
 from meshnode.models.translation import chat_to_anthropic, chat_to_gemini
 from meshnode.models.translation.recent_output import RecentOutput
+from tests.meshnode.models.provider_calls import MESSAGE, call, endpoint, only_chat
 from tests.meshnode.models.stub import whole
-from tests.meshnode.models.test_providers import MESSAGE, call, endpoint, only_chat
 
 THINKING = {"type": "enabled", "budget_tokens": 1024}
 BLOCK = {"type": "thinking", "thinking": "Hmm.", "signature": "REQUIRED"}

@@ -15,8 +15,8 @@ from meshnode.models.translation.chat_to_anthropic import to_messages
 from meshnode.models.translation.chat_to_gemini import to_gemini
 from meshnode.models.translation.content import tool_call
 from meshnode.models.translation.standard_chat import to_standard_chat
+from tests.meshnode.models.provider_calls import TOOL, call, endpoint, only_chat
 from tests.meshnode.models.stub import completion, whole
-from tests.meshnode.models.test_providers import TOOL, call, endpoint, only_chat
 
 HELLO = [{"role": "user", "content": "hi"}]
 IMAGE = {"type": "image", "source": {"type": "base64", "media_type": "image/png", "data": "AAAA"}}

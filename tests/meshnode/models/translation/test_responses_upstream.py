@@ -8,9 +8,9 @@ from typing import Any
 import pytest
 
 from meshnode.errors import InvalidInput, RemoteError
-from tests.meshnode.models.endpoints.test_profile import endpoint, rejection
+from tests.meshnode.models.endpoints.profiled_endpoint import endpoint, rejection
+from tests.meshnode.models.provider_calls import TOOL, call, read_events
 from tests.meshnode.models.stub import StubHandler, completion, events, whole
-from tests.meshnode.models.test_providers import TOOL, call, read_events
 
 REASONING = {"type": "reasoning", "id": "rs_1", "summary": [], "encrypted_content": "sealed"}
 FUNCTION_CALL = {"type": "function_call", "id": "fc_1", "call_id": "call_1", "name": "look", "arguments": '{"a":1}'}

@@ -15,7 +15,7 @@ from meshnode.cli.monitoring.advice import _effect
 from meshnode.core.config.controllers import ControllerSettings
 from meshnode.core.host.node_registry import registered
 from tests.meshnode.cli.command import CommandLine
-from tests.meshnode.node.controllers.test_node import crowd
+from tests.meshnode.node.controllers.task_load import crowd
 from tests.support.internals import components_of
 
 

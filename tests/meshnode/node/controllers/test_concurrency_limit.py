@@ -11,8 +11,7 @@ import meshnode
 from meshnode.node.controllers import concurrency_limit
 from meshnode.node.controllers.concurrency_limit import ConcurrencyController, fact
 from meshnode.node.controllers.proposals import Proposal
-from tests.meshnode.models.stub import Stub
-from tests.meshnode.node.controllers.test_model_choice import slow
+from tests.meshnode.models.stub import Stub, slow
 from tests.support.internals import components_of
 
 

@@ -21,8 +21,8 @@ from meshnode.node.controllers import model_bindings
 from meshnode.node.controllers.model_choice import ModelChoiceController, fact
 from meshnode.node.controllers.proposals import Proposal, UseConfiguredValue
 from tests.meshnode.models.stub import RecordedRequest, Stub, completion, whole
-from tests.meshnode.models.test_mesh import mesh
 from tests.support.internals import components_of
+from tests.support.model_mesh import mesh
 from tests.support.waiting import until
 
 
@@ -83,14 +83,6 @@ def test_fast_but_failing_model_is_dropped() -> None:
 def test_invalid_settings_are_rejected(section: dict[str, Any], rule: str) -> None:
     with pytest.raises(ConfigError, match=rule):
         checked("best", section)
-
-
-def slow(text: str, pause_s: float) -> Callable[[RecordedRequest, Callable[[bytes], Awaitable[None]]], Awaitable[None]]:
-    async def answer(asked: RecordedRequest, write: Callable[[bytes], Awaitable[None]]) -> None:
-        await asyncio.sleep(pause_s)
-        await completion(text)(asked, write)
-
-    return answer
 
 
 class Served:

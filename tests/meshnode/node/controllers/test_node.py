@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import time
 from typing import Any
 
 import httpx
 
 import meshnode
-from meshnode.node.controllers.worker_count import BUSY, THREADS, WAITING
-from tests.support.internals import components_of
+from tests.meshnode.node.controllers.task_load import crowd
 from tests.support.waiting import TURNS_S, until
 
 
@@ -30,14 +28,6 @@ class Page:
         headers = {"authorization": f"Bearer {self._node.token}"}
         async with httpx.AsyncClient(headers=headers, timeout=TURNS_S) as client:
             return (await client.request(method, f"http://{self._node.ready['http']}/advice", **more)).json()
-
-
-def crowd(node: meshnode.Node, busy: int) -> None:
-    """Step the controllers twice with the given task count."""
-    engine = components_of(node).controllers.engine
-    now_s = engine._stepped_at or time.time()
-    for seconds in (0.0, 5.0):
-        engine.step({BUSY: busy, THREADS: 2, WAITING: busy - 2}, now_s + seconds)
 
 
 def processes(node: meshnode.Node) -> int:

@@ -12,8 +12,8 @@ import meshnode
 from meshnode.cluster.relay.routes import relay_of
 from meshnode.errors import UnknownMethod
 from meshnode.node.core.relay_handover import ExpireLink
-from tests.meshnode.cluster.relay.test_outbound_only import all_alive, request
 from tests.meshnode.nodes import Nodes
+from tests.support.reachability import all_alive, request
 from tests.support.waiting import TURNS_S, until
 
 

@@ -9,9 +9,9 @@ from meshnode.detached.census import WAIT_S
 from meshnode.detached.copy_writer import CopyWriter
 from meshnode.errors import Unreachable
 from meshnode.server.health import why_not_ready
-from tests.meshnode.detached.test_redundancy import copies, finished
-from tests.meshnode.detached.test_runs import EXAMPLES
-from tests.meshnode.detached.test_runs import lab as lab
+from tests.meshnode.detached.conftest import lab as lab
+from tests.meshnode.detached.lab import EXAMPLES
+from tests.meshnode.detached.run_copies import copies, finished
 from tests.meshnode.nodes import sees_voters
 from tests.support.waiting import until
 

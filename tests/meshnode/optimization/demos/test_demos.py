@@ -30,9 +30,8 @@ from meshnode.optimization.demos.validator import Validator
 from meshnode.programs.app import load_app
 from tests.meshnode.nodes import Nodes
 from tests.meshnode.optimization.demos.app import examples
+from tests.meshnode.optimization.demos.real_nodes import DEADLINE_S, programs_are_known, start
 from tests.support.waiting import until
-
-DEADLINE_S = 120.0  # reached on failure only
 
 
 class Liar(Validator):
@@ -49,24 +48,9 @@ class Liar(Validator):
         await super().send(peer, message)
 
 
-def _programs_are_known(node: meshnode.Node, count: int) -> bool:
-    return sum("color" in one.programs and one.slots > 0 for one in node.members()) == count
-
-
 def _decided(node: meshnode.Node, round_id: str) -> RoundState | None:
     state = node.mesh.state.machine.rounds.get(round_id)
     return state if state is not None and state.phase == "decided" else None
-
-
-async def start(nodes: Nodes, count: int, folder: Path | None = None, **settings) -> list[meshnode.Node]:
-    for number in range(1, count + 1):
-        data_dir = folder / f"n{number}" if folder is not None else None
-        app = load_app("tests.meshnode.optimization.demos.app:app")
-        await nodes.start(f"n{number}", data_dir=data_dir, app=app, workers=1, **settings)
-    started = list(nodes.running.values())
-    for node in started:
-        await until(partial(_programs_are_known, node, count), f"{count} nodes with the program at {node.name}")
-    return started
 
 
 async def test_honest_nodes_agree_though_one_lies_and_the_proof_holds(nodes: Nodes, tmp_path: Path) -> None:
@@ -160,7 +144,7 @@ def _check_by_command(file: Path, chosen: Selection) -> None:
 
 async def test_demos_are_chosen_over_http(nodes: Nodes) -> None:
     node = await nodes.start("n1", app=load_app("tests.meshnode.optimization.demos.app:app"), workers=1, http=True)
-    await until(partial(_programs_are_known, node, 1), "the program")
+    await until(partial(programs_are_known, node, 1), "the program")
 
     def post(body: object) -> tuple[int, Any]:
         headers = {"Authorization": f"Bearer {node.token}", "Content-Type": "application/json"}

@@ -20,7 +20,7 @@ from meshnode.optimization.demos.validator import Validator
 from meshnode.programs.app import load_app
 from tests.meshnode.nodes import Nodes
 from tests.meshnode.optimization.demos.app import examples
-from tests.meshnode.optimization.demos.test_demos import start
+from tests.meshnode.optimization.demos.real_nodes import start
 from tests.support.waiting import until
 
 APP = "tests.meshnode.optimization.demos.app:app"

@@ -3,20 +3,12 @@
 import random
 from statistics import fmean
 
-import msgspec
 import pytest
 
-from consensus.selection.candidates import Candidate, merge
 from consensus.selection.choice import Chooser, Weights
 from consensus.selection.ranking import Ranking
 from meshnode.optimization.demos.sequence_search import SequenceSearch
-
-MERGED = merge(
-    Candidate(msgspec.json.encode({"n": n, "text": f"topic{n % 6}" + f" long{n}" * 40 * (n < 6)}), b"[]", f"n{n // 6}")
-    for n in range(18)
-)
-NUMBERS = [msgspec.json.decode(one.demo)["n"] for one in MERGED]
-GROUPS = [[NUMBERS.index(number) for number in range(topic, 18, 6)] for topic in range(6)]
+from tests.meshnode.optimization.demos.topic_candidates import GROUPS, MERGED, NUMBERS
 
 
 def search(score, k, budget, weights=Weights(), f=2, seed=0):  # noqa: B008 - frozen

@@ -13,7 +13,7 @@ from meshnode.programs.app import load_app
 from tests.meshnode.cli.command import CommandLine
 from tests.meshnode.nodes import Nodes, sees_voters
 from tests.meshnode.optimization.demos.app import examples
-from tests.meshnode.optimization.demos.test_demos import DEADLINE_S, _programs_are_known, start
+from tests.meshnode.optimization.demos.real_nodes import DEADLINE_S, programs_are_known, start
 from tests.support.waiting import until
 
 
@@ -22,7 +22,7 @@ async def test_two_nodes_decide_and_the_output_is_a_proof_and_a_state(nodes: Nod
     monkeypatch.setenv("MESHNODE_RUNTIME_DIR", str(tmp_path / "run"))
     app = load_app("tests.meshnode.optimization.demos.app:app")
     one, two = [await nodes.start(name, app=app, workers=1, http=True) for name in ("one", "two")]
-    await until(lambda: _programs_are_known(one, 2), "both nodes")
+    await until(lambda: programs_are_known(one, 2), "both nodes")
     (tmp_path / "train.jsonl").write_text("".join(json.dumps(row) + "\n" for row in examples(24)))
     command, out = CommandLine(tmp_path), tmp_path / "out.json"
     with registered(one.ready, one.token):

@@ -8,7 +8,7 @@ from consensus.machines.rounds import Settle
 from consensus.machines.sessions import Start
 from meshnode.optimization.demos import RoundProgress
 from meshnode.server.status.sessions_and_rounds import MAX_ROUNDS, RoundReports, describe_sessions
-from tests.consensus.machines.test_rounds import NAMES, OPEN, RoundHarness, certificate, submit
+from tests.consensus.machines.round_harness import NAMES, OPEN, RoundHarness, certificate, submit
 from tests.meshnode.instant_state import InstantState
 
 

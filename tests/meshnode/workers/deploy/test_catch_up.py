@@ -11,8 +11,8 @@ from meshnode.workers.deploy import catch_up, initial_app
 from meshnode.workers.deploy.app_store import AppStore, Push
 from meshnode.workers.deploy.receiver import DeployApp, RollBackApp
 from meshnode.workers.deploy.sender import push, roll_back
-from tests.meshnode.jobs.test_jobs import lab as lab
-from tests.meshnode.workers.deploy.test_receiver import Host
+from tests.meshnode.jobs.conftest import lab as lab
+from tests.meshnode.workers.deploy.receiver_host import Host
 from tests.support.waiting import until
 
 APP = """

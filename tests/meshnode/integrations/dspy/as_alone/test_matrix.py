@@ -1,8 +1,6 @@
 """Every shape of program, source of data and command gives the requests, the types and the score of plain DSPy."""
 
-import contextlib
 import functools
-import http.client
 import json
 import typing
 
@@ -12,7 +10,7 @@ import pytest
 from dspy import experimental
 
 from meshnode.errors import InvalidInput
-from tests.meshnode.integrations.dspy.as_alone.conftest import TOKEN
+from tests.meshnode.integrations.dspy.as_alone.comparison import METRIC, alone, file_of, requests, send, unchanged
 from tests.meshnode.integrations.dspy.as_alone.shapes import ROWS, SHAPES, as_in_dspy, build, examples, rows
 
 pytestmark = [
@@ -21,7 +19,6 @@ pytestmark = [
     pytest.mark.filterwarnings("ignore::DeprecationWarning"),
 ]
 
-METRIC = "as_in_dspy"
 QUICK = ("image", "two_steps")
 FAILS_ALONE = ("citations",) if dspy.__version__.startswith("3.4") else ()
 every_shape = pytest.mark.parametrize(
@@ -38,23 +35,8 @@ def test_every_type_that_dspy_exports_has_a_shape():
     assert types <= {base for kind in covered for base in getattr(kind, "__mro__", ())}
 
 
-def requests(vendor):
-    return sorted(json.dumps(body, sort_keys=True) for _, body in vendor.take())
-
-
 def messages(sent):
     return {json.dumps(message) for body in sent for message in json.loads(body)["messages"]}
-
-
-def alone(program, name, vendor):
-    """Return the score and the requests of plain DSPy."""
-    scores = [as_in_dspy(one, program(**one.inputs())) for one in examples(name)]
-    return 100 * sum(scores) / ROWS, requests(vendor)
-
-
-@functools.cache
-def unchanged(name, vendor):
-    return alone(build(name), name, vendor)
 
 
 @functools.cache
@@ -63,20 +45,6 @@ def messages_of_dspys_optimizers(name, vendor):
     for optimizer in (dspy.LabeledFewShot(ROWS), dspy.BootstrapFewShot(as_in_dspy, max_bootstrapped_demos=ROWS)):
         optimizer.compile(build(name), trainset=examples(name))(**examples(name)[0].inputs())
     return found | messages(requests(vendor))
-
-
-def send(cluster, path, *lines):
-    data = "\n".join(map(json.dumps, lines))
-    headers = {"Content-Type": "application/json", "Authorization": f"Bearer {TOKEN}"}
-    with contextlib.closing(http.client.HTTPConnection(cluster.nodes[0].http)) as connection:
-        connection.request("POST" if lines else "GET", path, data, headers)
-        return json.loads(connection.getresponse().read().splitlines()[-1])
-
-
-def file_of(name, folder):
-    path = folder / "data.jsonl"
-    path.write_text("\n".join(map(json.dumps, rows(name))))
-    return str(path)
 
 
 @pytest.mark.parametrize(

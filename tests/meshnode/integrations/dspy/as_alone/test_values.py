@@ -18,8 +18,8 @@ from meshnode.errors import InvalidInput, RemoteError
 from meshnode.evaluation.metrics.results import measure, resolve
 from meshnode.integrations.dspy.worker import ServedProgram
 from tests.meshnode.integrations.dspy.as_alone import shapes
+from tests.meshnode.integrations.dspy.as_alone.comparison import METRIC, file_of, requests, send, unchanged
 from tests.meshnode.integrations.dspy.as_alone.shapes import Color, Line, Order, build, examples, rows
-from tests.meshnode.integrations.dspy.as_alone.test_matrix import METRIC, file_of, requests, send, unchanged
 
 pytestmark = [pytest.mark.xdist_group("shapes"), pytest.mark.filterwarnings("ignore::DeprecationWarning")]
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.compatibility.test_upgrade import Mesh
+from tests.compatibility.mixed_mesh import Mesh
 
 from .program import RIGHT_SCORES, SOURCES, Reader, data_of
 from .score import scores_of
