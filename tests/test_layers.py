@@ -321,6 +321,32 @@ def test_no_module_unpickles() -> None:
     assert offenders(everything, "pickle", "cloudpickle", "dill", "marshal") == {}
 
 
+def imported_test_modules(source: str) -> set[str]:
+    """The modules named `test_*` in a file's import statements, which may be relative."""
+    names: set[str] = set()
+    for node in statements(ast.parse(source)):
+        if isinstance(node, ast.Import | ast.ImportFrom):
+            dotted = [getattr(node, "module", None) or "", *(alias.name for alias in node.names)]
+            names.update(".".join(dotted).split("."))
+    return {name for name in names if name.startswith("test_")}
+
+
+def test_no_module_imports_a_test_module() -> None:
+    """Shared fixtures belong in a conftest.py, and shared helpers in a module without tests."""
+    source = "from a.test_b import c\nfrom . import test_d\nimport e.test_f\n"
+    assert imported_test_modules(source) == {"test_b", "test_d", "test_f"}
+    found = {
+        (path.relative_to(ROOT).as_posix(), name)
+        for path in modules("tests", "benchmarks")
+        for name in imported_test_modules(text_of(path))
+    }
+    exceptions = {
+        ("tests/docs/test_pages.py", "test_app"),
+        ("tests/meshnode/cli/setup/test_advice.py", "test_commands"),
+    }
+    assert found - exceptions == set()
+
+
 def test_rules_detect_violations(tmp_path: Path) -> None:
     bad, good = tmp_path / "bad.py", tmp_path / "good.py"
     bad.write_text("import meshnode.node.core\nfrom channels import spec\n")
