@@ -76,9 +76,12 @@ __all__ += ["error_of", "from_fault", "to_fault"]
 class MeshError(Exception):
     """The base class of meshnode's errors.
 
-    code: its identifier on the wire and in HTTP responses. category: see `meshnode.recovery`.
-    http_status: the status of the HTTP response (RFC 9110 §15). advice: the usual remedy.
-    reason: a `meshnode.recovery.Reason`, or empty.
+    Attributes:
+        code: its identifier on the wire and in HTTP responses.
+        category: see `meshnode.recovery`.
+        http_status: the status of the HTTP response (RFC 9110 §15).
+        advice: the usual remedy.
+        reason: a `meshnode.recovery.Reason`, or empty.
     """
 
     code = "mesh_error"
@@ -163,8 +166,9 @@ class Overloaded(MeshError):
 class BudgetUsedUp(MeshError):
     """The model budget is exhausted and must be raised.
 
-    run_id: the run whose own budget it is; empty for a budget that runs share, or if the sender did not say.
-    advised_budget_usd: the budget with which to continue that run, if it is known.
+    Attributes:
+        run_id: the run whose own budget it is; empty for a budget that runs share, or if the sender did not say.
+        advised_budget_usd: the budget with which to continue that run, if it is known.
     """
 
     code = "budget_used_up"

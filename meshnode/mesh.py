@@ -34,21 +34,22 @@ E = TypeVar("E", bound="Event")
 class Member(msgspec.Struct, frozen=True, kw_only=True):
     """This node's view of a member. `slots` is its task capacity, and `busy` its number of running tasks.
 
-    release: its meshnode version.
-    format: the newest state machine format that it supports (consensus/machines/formats.py).
-    app: the version of the user code in its workers; empty if unknown.
-    home: the id of its state backend; empty for the mesh itself, "?" for a backend not yet reached.
-    voter: its `voter` setting; None for an older release, which reports none of the four traits that follow it.
-    accepts_apps: whether it runs code that members send; None for a release without jobs.
-    default_cache: it holds a shard of the response cache without having been given a size.
-    races: its release can take over an optimization that races its candidates.
-    splits_by_inputs: it can also take over one of search version 3.
-    retiring: it was told to leave the mesh for good, as opposed to being stopped.
-    applies_state_model: its release knows the key "mesh_model" of a program's state.
-    offers_digest: identifies the models that it offers; empty for a release that repeats its offers instead.
-    live_values: its release publishes and forwards live values (`meshnode.core.live`).
-    protocol_level: grows with each release that adds capabilities; 0 before release 0.5.
-    started: when its process started, in microseconds on its own clock; it changes with each restart.
+    Attributes:
+        release: its meshnode version.
+        format: the newest state machine format that it supports (consensus/machines/formats.py).
+        app: the version of the user code in its workers; empty if unknown.
+        home: the id of its state backend; empty for the mesh itself, "?" for a backend not yet reached.
+        voter: its `voter` setting; None for an older release, which reports none of the four traits that follow it.
+        accepts_apps: whether it runs code that members send; None for a release without jobs.
+        default_cache: it holds a shard of the response cache without having been given a size.
+        races: its release can take over an optimization that races its candidates.
+        splits_by_inputs: it can also take over one of search version 3.
+        retiring: it was told to leave the mesh for good, as opposed to being stopped.
+        applies_state_model: its release knows the key "mesh_model" of a program's state.
+        offers_digest: identifies the models that it offers; empty for a release that repeats its offers instead.
+        live_values: its release publishes and forwards live values (`meshnode.core.live`).
+        protocol_level: grows with each release that adds capabilities; 0 before release 0.5.
+        started: when its process started, in microseconds on its own clock; it changes with each restart.
     """
 
     name: str

@@ -150,10 +150,11 @@ def count(
 ) -> None:
     """Count one request sent to a model. `error` is None on success.
 
-    money: the cost in billionths of a dollar, or None if unknown.
-    run: the calling run's `counted_also`, for threads that do not inherit its context.
-
     A request aborted because its task was cancelled says nothing about the model, and is not counted.
+
+    Args:
+        money: the cost in billionths of a dollar, or None if unknown.
+        run: the calling run's `counted_also`, for threads that do not inherit its context.
     """
     if error is not None and TASK_CANCELLED in error:
         return

@@ -32,9 +32,10 @@ MAX_WEIGHT = 1_000_000
 class Weights(msgspec.Struct, array_like=True, frozen=True):
     """Integer selection parameters, fixed for a round. Weights are relative, up to 10^6.
 
-    near_duplicate: the similarity at which two demos count as duplicates, out of SCALE.
-    min_quality: the minimum score for selection, out of SCALE.
-    cost_limit_tokens: the token count at which the cost is capped.
+    Attributes:
+        near_duplicate: the similarity at which two demos count as duplicates, out of SCALE.
+        min_quality: the minimum score for selection, out of SCALE.
+        cost_limit_tokens: the token count at which the cost is capped.
     """
 
     quality: int = 1000

@@ -45,9 +45,11 @@ _places: dict[str, None] = {}  # module names, in search order
 class StandIn:
     """A placeholder for an object whose type is unknown here or cannot be serialized.
 
-    type: the type's name. name: the same, with its module.
-    where: the object's path, for example `prediction.index`.
-    held: its fields, if they were sent. They are also readable as attributes.
+    Attributes:
+        type: the type's name.
+        name: the same, with its module.
+        where: the object's path, for example `prediction.index`.
+        held: its fields, if they were sent. They are also readable as attributes.
     """
 
     __slots__ = ("held", "name", "where")
@@ -99,8 +101,14 @@ def stand_ins(value: Any, depth: int = 6) -> Iterator[StandIn]:
 def register(kind: type[T], take: Callable[[T], Any], make: Callable[[Any], T], *, name: str | None = None) -> None:
     """Make a custom type serializable. Call this in the app's module, so that it runs on every node.
 
-    take: converts an object to a serializable value.
-    make: rebuilds the object. It should validate the value, which may come from any node.
+    Args:
+        kind: the class.
+        take: converts an object to a serializable value.
+        make: rebuilds the object. It should validate the value, which may come from any node.
+        name: identifies the type in messages; by default, the name of the class.
+
+    Raises:
+        InvalidInput: `kind` is not a class.
     """
     if not isinstance(kind, type):
         raise InvalidInput(f"register a class, not {kind!r}")

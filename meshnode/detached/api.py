@@ -169,7 +169,8 @@ class DetachedRuns:
     async def list(self, limit: int | None = None) -> Sequence[RunStatus]:
         """Return the status of every detached run, newest first. Raises NoLeader if they are unknown.
 
-        limit: only this many, preferring the oldest unfinished runs, and then the newest of the others.
+        Args:
+            limit: only this many, preferring the oldest unfinished runs, and then the newest of the others.
         """
         with suppress(NoLeader):  # the last known state is still useful
             await self._mesh.state.barrier("linearizable", POLL_S)
@@ -289,7 +290,11 @@ class RunHandle:
         return best_state(msgspec.json.decode(checkpoints[0].state, type=list[Trial])) if checkpoints else None
 
     async def rows(self, *, trial: int | None = None) -> AsyncIterator[Row]:
-        """Yield the rows stored so far, in input order. trial: an optimization's trial; by default the best one."""
+        """Yield the rows stored so far, in input order.
+
+        Args:
+            trial: an optimization's trial; by default the best one.
+        """
         async for finished in self.stored_rows(trial=trial):
             yield to_row(finished)
 
@@ -329,8 +334,11 @@ class RunHandle:
     ) -> None:
         """Continue a paused or failed run.
 
-        budget_usd: a new total, including what is spent. budget: an alias of it. retry_failed: rerun failed rows, even
-        if the run is done. prices: for a job, dollars per million input and output tokens of models that have no price.
+        Args:
+            budget_usd: a new total, including what is spent.
+            budget: an alias of it.
+            retry_failed: rerun failed rows, even if the run is done.
+            prices: for a job, dollars per million input and output tokens of models that have no price.
         """
         budget = resolve_budget_alias("budget_usd", budget_usd, budget)
         if budget is not None:

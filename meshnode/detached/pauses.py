@@ -39,8 +39,11 @@ class PauseCause(enum.StrEnum):
 class Pause(msgspec.Struct, frozen=True):
     """Why a run or a sweep is paused.
 
-    cause: see "Paused runs" in the manual; later releases may add values. advice: how to continue, for people.
-    account: whose budget is used up, such as "run ID" or "user alice". advised_budget_usd: the total to raise it to.
+    Attributes:
+        cause: see "Paused runs" in the manual; later releases may add values.
+        advice: how to continue, for people.
+        account: whose budget is used up, such as "run ID" or "user alice".
+        advised_budget_usd: the total to raise it to.
     """
 
     cause: str

@@ -23,14 +23,24 @@ CATCH_UP_ATTEMPTS = 6
 class RunStatus(msgspec.Struct, frozen=True, kw_only=True):
     """A snapshot of a detached run.
 
-    reason: why it is waiting, paused or failed. waiting_since: the Unix time since which it has waited without
-    finishing a row. is_stopping: it starts no more work, but some is still in flight.
-    owner, copies: node names. done, total: examples, or the trials of an optimization. score: of the rows so far, or
-    of the best trial. failed, failures: failed rows, in total (None if unknown) and by cause.
-    spent_usd: the cost that servers have reported. unconfirmed_usd: see `Spent`. Both are None without any request.
-    spend_lacks: the unreachable nodes, whose last records those two may lack.
-    progress: the executor's own report; None unless it is running. unit: of `done` and `total`.
-    warnings: all of the run's warnings so far. pause: the cause and the advice, while it is paused.
+    Attributes:
+        reason: why it is waiting, paused or failed.
+        waiting_since: the Unix time since which it has waited without finishing a row.
+        is_stopping: it starts no more work, but some is still in flight.
+        owner: the name of the node that coordinates it.
+        copies: the names of the nodes that store it.
+        done: finished examples, or the trials of an optimization.
+        total: all of them.
+        score: of the rows so far, or of the best trial.
+        failed: the number of failed rows; None if unknown.
+        failures: their number by cause.
+        spent_usd: the cost that servers have reported.
+        unconfirmed_usd: see `Spent`. Both are None without any request.
+        spend_lacks: the unreachable nodes, whose last records those two may lack.
+        progress: the executor's own report; None unless it is running.
+        unit: of `done` and `total`.
+        warnings: all of the run's warnings so far.
+        pause: the cause and the advice, while it is paused.
     """
 
     run: str

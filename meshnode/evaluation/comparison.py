@@ -30,14 +30,17 @@ class Pair(msgspec.Struct, array_like=True, frozen=True, gc=False):
 class Comparison(msgspec.Struct, frozen=True, kw_only=True):
     """The second run compared with the first. Scores and differences are in percentage points.
 
-    low, high: the 95% confidence interval of the difference.
-    beyond_chance: whether the difference is significant at that level. p_value: set if the test was exact.
-    duplicates: pairs that repeat an earlier example. They count in the scores, but add no evidence.
-    conditions: both values of each variable, model setting, app version or data digest that differs.
-    mixed: for each run, the conditions that changed while it ran.
-    changed: the pairs whose scores differ, worst first.
-    apart: both values of "program" or "metric" if they differ. Scores of different metrics are not comparable.
-    infrastructure_failed: pairs that were left out, because a server or the network failed in either run.
+    Attributes:
+        low: the lower end of the difference's 95 % confidence interval.
+        high: its upper end.
+        beyond_chance: whether the difference is significant at that level.
+        p_value: set if the test was exact.
+        duplicates: pairs that repeat an earlier example. They count in the scores, but add no evidence.
+        conditions: both values of each variable, model setting, app version or data digest that differs.
+        mixed: for each run, the conditions that changed while it ran.
+        changed: the pairs whose scores differ, worst first.
+        apart: both values of "program" or "metric" if they differ. Scores of different metrics are not comparable.
+        infrastructure_failed: pairs that were left out, because a server or the network failed in either run.
     """
 
     pairs: int

@@ -73,14 +73,16 @@ _DISTRIBUTED = Rule(
 class RunOptions(TypedDict, total=False):
     """The options of every evaluation and optimization, attached or detached. All are JSON values.
 
-    distributed: "auto" uses peers that have the program and falls back to this process, even mid-run. True requires a
-        peer. False runs locally only.
-    tags: only nodes that carry all of them are used.
-    task_timeout_s: the timeout for one example; by default, the node's setting.
-    name: a name to use instead of the run's id.
-    budget_usd: the spending limit on the mesh's models, for the run's whole life. Finished work is kept.
-    pin_variables: keep the values that the shared variables have at the start.
-    wait_out_outages: wait for an unavailable model server or for nodes, instead of recording failed rows or giving up.
+    Attributes:
+        distributed: "auto" uses peers that have the program and falls back to this process, even mid-run. True requires
+            a peer. False runs locally only.
+        tags: only nodes that carry all of them are used.
+        task_timeout_s: the timeout for one example; by default, the node's setting.
+        name: a name to use instead of the run's id.
+        budget_usd: the spending limit on the mesh's models, for the run's whole life. Finished work is kept.
+        pin_variables: keep the values that the shared variables have at the start.
+        wait_out_outages: wait for an unavailable model server or for nodes, instead of recording failed rows or giving
+            up.
     """
 
     distributed: Annotated[Literal["auto"] | bool, _DISTRIBUTED]
@@ -95,10 +97,11 @@ class RunOptions(TypedDict, total=False):
 class AttachedOptions(TypedDict, total=False):
     """The options of runs that the calling process coordinates.
 
-    runs: a run store or its URL (see `store.open_runs`), in which to save the run.
-    run: the id or name of a run to resume there, with the same settings. Finished work is not repeated. An evaluation
-        also accepts a custom `Journal`.
-    keep: without `run` and `runs`, save the run in the user's store, where old runs are pruned automatically.
+    Attributes:
+        runs: a run store or its URL (see `store.open_runs`), in which to save the run.
+        run: the id or name of a run to resume there, with the same settings. Finished work is not repeated. An
+            evaluation also accepts a custom `Journal`.
+        keep: without `run` and `runs`, save the run in the user's store, where old runs are pruned automatically.
     """
 
     runs: Annotated[Runs | str | None, _STORE.or_none()]
@@ -109,8 +112,9 @@ class AttachedOptions(TypedDict, total=False):
 class DetachedOptions(TypedDict, total=False):
     """The options of runs that the mesh coordinates. All are JSON values.
 
-    by: who submitted the run; by default, USER@HOST.
-    notify: the URL of a webhook, which gets a message when the run ends, pauses or has waited ten minutes.
+    Attributes:
+        by: who submitted the run; by default, USER@HOST.
+        notify: the URL of a webhook, which gets a message when the run ends, pauses or has waited ten minutes.
     """
 
     by: str | None
@@ -120,14 +124,15 @@ class DetachedOptions(TypedDict, total=False):
 class EvaluationOptions(RunOptions, total=False):
     """The options of every evaluation. All are JSON values.
 
-    retry_timeouts: retry a timed-out example on other nodes.
-    same_app: refuse to start while nodes run different code for the program.
-    total: the number of examples, for progress reports when they cannot be counted.
-    model: the mesh model that gets the program's chat requests, whichever model they name.
-    limit: evaluate only this many examples from the start.
-    cache: False bypasses the response caches of DSPy and the gateway.
-    predictions: each input holds an "example" and its "prediction", which is scored without calling the program.
-    budget: an alias of `budget_usd`.
+    Attributes:
+        retry_timeouts: retry a timed-out example on other nodes.
+        same_app: refuse to start while nodes run different code for the program.
+        total: the number of examples, for progress reports when they cannot be counted.
+        model: the mesh model that gets the program's chat requests, whichever model they name.
+        limit: evaluate only this many examples from the start.
+        cache: False bypasses the response caches of DSPy and the gateway.
+        predictions: each input holds an "example" and its "prediction", which is scored without calling the program.
+        budget: an alias of `budget_usd`.
     """
 
     retry_timeouts: Annotated[bool, FLAG]
@@ -143,15 +148,17 @@ class EvaluationOptions(RunOptions, total=False):
 class EvaluateOptions(EvaluationOptions, AttachedOptions, total=False):
     """The options of `evaluate`.
 
-    metric: the name of a metric that the workers compute, or a callable `(example, prediction) -> float | bool` that
-        this process computes in threads. In a list of them, the first gives the score.
-    labels: "typed" or "written": the form in which a callable gets the values of a data file; see `App.metric`.
-    state: the program's state, as a dict, JSON bytes, a file or a compiled DSPy program; by default, the promoted one.
-    retry_failed: when resuming, run the failed rows again and replace them.
-    keep_results: False leaves the result without rows, so that any number of examples fits into memory.
-    on_row: called with each row, in input order. on_progress: called with periodic snapshots. Both are called on
-        the event loop and must not block.
-    local: runs a task on this process's own workers. By default, this node is called over the mesh.
+    Attributes:
+        metric: the name of a metric that the workers compute, or a callable `(example, prediction) -> float | bool`
+            that this process computes in threads. In a list of them, the first gives the score.
+        labels: "typed" or "written": the form in which a callable gets the values of a data file; see `App.metric`.
+        state: the program's state, as a dict, JSON bytes, a file or a compiled DSPy program; by default, the promoted
+            one.
+        retry_failed: when resuming, run the failed rows again and replace them.
+        keep_results: False leaves the result without rows, so that any number of examples fits into memory.
+        on_row: called with each row, in input order.
+        on_progress: called with periodic snapshots. Both are called on the event loop and must not block.
+        local: runs a task on this process's own workers. By default, this node is called over the mesh.
     """
 
     metric: Metrics

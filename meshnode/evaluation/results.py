@@ -29,14 +29,22 @@ STATISTICS = ("name", "interval", "latency_s", "cost_usd", "conditions", "failur
 class Row(msgspec.Struct, frozen=True):
     """One example's outcome. A failed row has `error`, scores 0.0, and has a prediction only if its metric failed.
 
-    index: the 0-based input position. node: the name of the node that ran it. seconds: the time in the program, plus
-    the metric if the node computed it. scores: all scores by name, if there are several. feedback: the metrics'
-    reasons. failed_metrics: further metrics that raised. truncated: a response hit its token limit. uses: its model
-    usage, if the run is stored. facts: the conditions that no earlier row used; None if they were not recorded.
-    cached: a response came from a cache.
+    Only the rows of a stored run (`meshnode.runs`) have `example`, `at` and `account`.
 
-    Only the rows of a stored run (`meshnode.runs`) have these. example: the input; None if the first release stored
-    it. at: the Unix time of completion. account: its model usage and steps.
+    Attributes:
+        index: the 0-based input position.
+        node: the name of the node that ran it.
+        seconds: the time in the program, plus the metric if the node computed it.
+        scores: all scores by name, if there are several.
+        feedback: the metrics' reasons.
+        failed_metrics: further metrics that raised.
+        truncated: a response hit its token limit.
+        uses: its model usage, if the run is stored.
+        facts: the conditions that no earlier row used; None if they were not recorded.
+        cached: a response came from a cache.
+        example: the input; None if the first release stored it.
+        at: the Unix time of completion.
+        account: its model usage and steps.
     """
 
     index: int
@@ -66,9 +74,11 @@ class Row(msgspec.Struct, frozen=True):
 class Spent(msgspec.Struct, frozen=True):
     """An evaluation's usage of mesh models, including retries.
 
-    usd: the reported cost of calls with known prices. unpriced_calls: the number of other calls.
-    unconfirmed_usd: the reservations of calls whose usage never arrived. A budget counts both amounts.
-    lacks: the nodes that were unreachable. Their last calls may be missing, so the figures are then a lower bound.
+    Attributes:
+        usd: the reported cost of calls with known prices.
+        unpriced_calls: the number of other calls.
+        unconfirmed_usd: the reservations of calls whose usage never arrived. A budget counts both amounts.
+        lacks: the nodes that were unreachable. Their last calls may be missing, so the figures are then a lower bound.
     """
 
     usd: float
@@ -88,26 +98,33 @@ class Spent(msgspec.Struct, frozen=True):
 class EvaluationResult(msgspec.Struct, frozen=True, kw_only=True):
     """The rows and statistics of one evaluation.
 
-    score: 100 * the mean over all examples (failures count as 0), rounded to 2 places.
-    results: the rows; empty without `keep_results`.
-    nodes: the number of examples per node.
-    retries, hedges: extra sends after a failure, and for slow calls.
-    resumed: rows reused from an earlier run.
-    complete: False if it was stopped; the score and rows then cover the finished examples.
-    run: the id for resuming, if the run was saved.
-    versions: the nodes that ran each app version. With several versions, the score mixes them.
-    unable: nodes that offer the program but could not run it, with the reason.
-    spent: mesh model usage since the run first started.
-    save_error: why autosave failed; `run` is then None.
-    infrastructure_failed: how many of the failed rows are due to a server or the network.
-    scores: 100 * the mean of each score, if there are several. metric_errors: rows on which a further metric raised.
-    truncated: rows with a response that hit its token limit. cached: rows with a response from a cache.
-    interval: the score's 95 % confidence interval. latency_s: the "median" and "p95" of the rows.
-    cost_usd: the cost of all model requests, if it is known.
-    conditions: what was measured; see `conditions`. mixed: the conditions that changed during the run.
-    name, model: the options of these names.
-    failures: the number of failed rows by cause, largest first.
-    warnings: all of the run's warnings, including those from before a resume.
+    Attributes:
+        score: 100 * the mean over all examples (failures count as 0), rounded to 2 places.
+        results: the rows; empty without `keep_results`.
+        nodes: the number of examples per node.
+        retries: extra sends after a failure.
+        hedges: extra sends for slow calls.
+        resumed: rows reused from an earlier run.
+        complete: False if it was stopped; the score and rows then cover the finished examples.
+        run: the id for resuming, if the run was saved.
+        versions: the nodes that ran each app version. With several versions, the score mixes them.
+        unable: nodes that offer the program but could not run it, with the reason.
+        spent: mesh model usage since the run first started.
+        save_error: why autosave failed; `run` is then None.
+        infrastructure_failed: how many of the failed rows are due to a server or the network.
+        scores: 100 * the mean of each score, if there are several.
+        metric_errors: rows on which a further metric raised.
+        truncated: rows with a response that hit its token limit.
+        cached: rows with a response from a cache.
+        interval: the score's 95 % confidence interval.
+        latency_s: the "median" and "p95" of the rows.
+        cost_usd: the cost of all model requests, if it is known.
+        conditions: what was measured; see `conditions`.
+        mixed: the conditions that changed during the run.
+        name: the option of that name.
+        model: the option of that name.
+        failures: the number of failed rows by cause, largest first.
+        warnings: all of the run's warnings, including those from before a resume.
     """
 
     score: float
@@ -191,15 +208,17 @@ class EvaluationResult(msgspec.Struct, frozen=True, kw_only=True):
 class Progress(msgspec.Struct, frozen=True, kw_only=True):
     """A snapshot of an evaluation's progress.
 
-    total, seconds_left: None if unknown.
-    rate: recent examples per second.
-    score: 100 * the mean of the finished examples.
-    nodes: finished examples by node name.
-    run: the id for resuming.
-    waiting: why rows are slow, such as "waiting for the limit of gpt: 500 a minute".
-    spent: mesh model usage so far, refreshed every few seconds.
-    scored: False for a run without a metric.
-    failures: the number of failed rows by cause, largest first.
+    Attributes:
+        total: the number of examples; None if unknown.
+        seconds_left: an estimate; None if unknown.
+        rate: recent examples per second.
+        score: 100 * the mean of the finished examples.
+        nodes: finished examples by node name.
+        run: the id for resuming.
+        waiting: why rows are slow, such as "waiting for the limit of gpt: 500 a minute".
+        spent: mesh model usage so far, refreshed every few seconds.
+        scored: False for a run without a metric.
+        failures: the number of failed rows by cause, largest first.
     """
 
     done: int

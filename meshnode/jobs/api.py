@@ -123,8 +123,17 @@ class Jobs:
     ) -> JobHandle:
         """Submit a script, or a command with its arguments, and return once its files are durable in the mesh.
 
-        folder: the one to ship; by default the current one. Raises InvalidInput, TooLarge, Unreachable, StorageError
-        or NoLeader.
+        Args:
+            command: a script, such as "tune.py", or a list of a command and its arguments.
+            folder: the one to ship; by default the current one.
+            **options: see `JobOptions`.
+
+        Raises:
+            InvalidInput: the command, the folder or an option is invalid.
+            TooLarge: the folder or the arguments exceed their limit.
+            Unreachable: no host accepts the job.
+            NoLeader: the mesh has no majority of voters.
+            StorageError: the job could not be stored.
         """
         packed = await self._package(command, folder, options)
         with listen_for_warnings(log.warning, packed.warnings):
@@ -322,7 +331,8 @@ class Jobs:
     ) -> tuple[JobReader, MeshError | None]:
         """Run a job in this process's own run store and on this machine, and return it with the error that ended it.
 
-        stop: ends the command when set. Its last output and its files are stored, and the error is Closed.
+        Args:
+            stop: ends the command when set. Its last output and its files are stored, and the error is Closed.
         """
         site, writer, job = await self._store_here(packed.request, _content(packed))
         store, run_id = self._detached.store, job.run_id
@@ -369,7 +379,8 @@ class Jobs:
     ) -> tuple[JobReader, MeshError | None]:
         """Like `run_here`, for a command that runs once, where it is. See `Invocation` for the arguments.
 
-        uses_proxy: whether to create a proxy if none is given. By default, it does so if the reused run had one.
+        Args:
+            uses_proxy: whether to create a proxy if none is given. By default, it does so if the reused run had one.
         """
         given, folder = {"command": title_of(command.words), "project": {"files": []}}, readable(os.getcwd())
         request = msgspec.convert({**options, **given}, JobRequest)

@@ -32,7 +32,26 @@ class BlockingJobs:
         folder: str | os.PathLike[str] | None = None,
         **options: Unpack[JobOptions],
     ) -> BlockingJobHandle:
-        """Submit a script, or a command with its arguments, and return once its files are durable in the mesh."""
+        """Submit a script, or a command with its arguments, and return once its files are durable in the mesh.
+
+        Args:
+            command: a script, such as "tune.py", or a list of a command and its arguments.
+            folder: the one to ship; by default the current one.
+            **options: see `JobOptions`.
+
+        Raises:
+            InvalidInput: the command, the folder or an option is invalid.
+            TooLarge: the folder or the arguments exceed their limit.
+            Unreachable: no host accepts the job.
+            NoLeader: the mesh has no majority of voters.
+            StorageError: the job could not be stored.
+
+        Examples:
+            >>> with meshnode.connect() as mesh:
+            ...     result = mesh.jobs.submit("tune.py", budget_usd=1).wait()
+            >>> result.exit_code, [file.path for file in result.files]
+            (0, ['best.json'])
+        """
         return BlockingJobHandle(self._run, self._run(self._jobs.submit(command, folder=folder, **options)))
 
     def get(self, run: str) -> BlockingJobHandle:
@@ -65,7 +84,11 @@ class BlockingJobHandle(BlockingRunHandle):
         return self._run(self._handle.wait(timeout_s, keep_results=keep_results))
 
     def logs(self, *, follow: bool = False) -> Iterator[str]:
-        """Yield the job's output in pieces. follow: continue until the job is no longer queued or running."""
+        """Yield the job's output in pieces.
+
+        Args:
+            follow: continue until the job is no longer queued or running.
+        """
         pieces = self._handle.logs(follow=follow)
 
         async def next_piece() -> str:
@@ -105,7 +128,11 @@ class BlockingSweepHandle:
         self._run(self._handle.pause())
 
     def resume(self, *, budget_usd: float | None = None, prices: Prices | None = None) -> None:
-        """Continue the paused and failed members. budget_usd: a new total for the sweep."""
+        """Continue the paused and failed members.
+
+        Args:
+            budget_usd: a new total for the sweep.
+        """
         self._run(self._handle.resume(budget_usd=budget_usd, prices=prices))
 
     def delete(self) -> None:

@@ -40,7 +40,11 @@ class JobHandle(RunHandle):
         raise await self._not_done_error(record)
 
     async def logs(self, *, follow: bool = False) -> AsyncIterator[str]:
-        """Yield the job's output in pieces. follow: continue until the job is no longer queued or running."""
+        """Yield the job's output in pieces.
+
+        Args:
+            follow: continue until the job is no longer queued or running.
+        """
         async for text in follow_log(self.stored, self.may_write if follow else None):
             yield text
 

@@ -43,11 +43,17 @@ class ResultFile(msgspec.Struct, frozen=True):
 class JobResult(msgspec.Struct, frozen=True, kw_only=True):
     """The outcome of a job's latest attempt.
 
-    files: of all attempts. unstored: the files that are not among them, and where they are.
-    exit_code: None if the command did not run to its end. reason: why it failed. seconds: of all attempts.
-    warnings: all of the job's warnings. warning: those about its packages, score or unseen requests, in one string.
-    totals, receipt: of all attempts.
-    needs_option: it has paused until it gets the option that its reason names.
+    Attributes:
+        files: of all attempts.
+        unstored: the files that are not among them, and where they are.
+        exit_code: None if the command did not run to its end.
+        reason: why it failed.
+        seconds: of all attempts.
+        warnings: all of the job's warnings.
+        warning: those about its packages, score or unseen requests, in one string.
+        totals: the request counts of all attempts.
+        receipt: the spend of all attempts.
+        needs_option: it has paused until it gets the option that its reason names.
     """
 
     run: str

@@ -72,19 +72,27 @@ _PYTHON = re.compile(r"python3?")
 class JobOptions(TypedDict, total=False):
     """The options of a job.
 
-    name: to use instead of the id. budget_usd: the job pauses when its model requests have cost this much.
-    prices: dollars per million input and output tokens, for models whose price is unknown.
-    tags: those that its host must have. secrets, env: environment variables; secrets are encrypted and redacted.
-    timeout_s: the longest that one attempt's command may run. restart: "never" for a command with side effects.
-    reuse: an earlier job whose responses and seed this one starts with. notify: a URL to post its outcome to.
-    by: who submitted it; by default, USER@HOST. stdin: the text that the command reads, for example with `input()`.
-    direct: servers, as HOST[:PORT][/PATH], whose requests bypass the gateway, and so the budget and replay.
-    keep: files, folders or patterns that a restarted script gets back.
-    exact_replay: replay no response to a request that had another time, random code or job folder.
-    economy: claim the vendors' discounts for flex tiers and cached prompts. economy_for_s: the running time after
-    which the job stops waiting for flex, 8 hours by default; it implies `economy`.
-    wait_for_host: queue the job even if no host accepts it now, as when workers start only on demand.
-    score: "FILE:FIELD", the number in a JSON file that the job writes, as in "results.json:test.accuracy".
+    Attributes:
+        name: to use instead of the id.
+        budget_usd: the job pauses when its model requests have cost this much.
+        prices: dollars per million input and output tokens, for models whose price is unknown.
+        tags: those that its host must have.
+        env: environment variables.
+        secrets: environment variables that are encrypted and redacted.
+        timeout_s: the longest that one attempt's command may run.
+        restart: "never" for a command with side effects.
+        reuse: an earlier job whose responses and seed this one starts with.
+        notify: a URL to post its outcome to.
+        by: who submitted it; by default, USER@HOST.
+        stdin: the text that the command reads, for example with `input()`.
+        direct: servers, as `HOST[:PORT][/PATH]`, whose requests bypass the gateway, and so the budget and replay.
+        keep: files, folders or patterns that a restarted script gets back.
+        exact_replay: replay no response to a request that had another time, random code or job folder.
+        economy: claim the vendors' discounts for flex tiers and cached prompts.
+        economy_for_s: the running time after which the job stops waiting for flex, 8 hours by default; it implies
+            `economy`.
+        wait_for_host: queue the job even if no host accepts it now, as when workers start only on demand.
+        score: "FILE:FIELD", the number in a JSON file that the job writes, as in "results.json:test.accuracy".
     """
 
     name: str | None

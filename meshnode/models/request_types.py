@@ -89,17 +89,20 @@ class Origin(msgspec.Struct, array_like=True, frozen=True):
 class Call(msgspec.Struct, array_like=True, frozen=True, dict=True):
     """A request to a model.
 
-    model: its name in the mesh. body: JSON. stream: whether to respond with server-sent events.
-    headers: client headers to forward upstream (anthropic-version, anthropic-beta, …).
-    timeout_s: total timeout; None uses the endpoint's setting.
-    reuse: whether an identical request's response may be reused; None allows it for embeddings and temperature 0.
-    cache_control: the client's `Cache-Control` header.
-    may_wait: False makes an endpoint without a free slot or quota raise Overloaded instead of queueing the request.
-    is_local: its sender has addressed a server on its own machine, so a model without a price counts as free.
-    is_job: it has the terms of the job that sends it; see `meshnode.jobs.terms`.
-    price: dollars per million input and output tokens, which apply only if its endpoint knows no price.
-    has_fallback: its sender has another way to get the response, so no endpoint is tried twice or backs off.
-    original_body: the body before a job's economy mode changed its price. Responses are shared and cached by this.
+    Attributes:
+        model: its name in the mesh.
+        body: JSON.
+        stream: whether to respond with server-sent events.
+        headers: client headers to forward upstream (anthropic-version, anthropic-beta, …).
+        timeout_s: total timeout; None uses the endpoint's setting.
+        reuse: whether an identical request's response may be reused; None allows it for embeddings and temperature 0.
+        cache_control: the client's `Cache-Control` header.
+        may_wait: False makes an endpoint without a free slot or quota raise Overloaded instead of queueing the request.
+        is_local: its sender has addressed a server on its own machine, so a model without a price counts as free.
+        is_job: it has the terms of the job that sends it; see `meshnode.jobs.terms`.
+        price: dollars per million input and output tokens, which apply only if its endpoint knows no price.
+        has_fallback: its sender has another way to get the response, so no endpoint is tried twice or backs off.
+        original_body: the body before a job's economy mode changed its price. Responses are shared and cached by this.
     """
 
     model: str
@@ -165,8 +168,11 @@ class Chunks(ByteStream, Protocol):
 class Answer:
     """A model's response.
 
-    body: the complete body, or None if it is streamed as `chunks`. Only successful responses to `stream` requests are
-    streamed. `usage` is final once the body is read. endpoint: the "node/model" that served it.
+    Attributes:
+        body: the complete body, or None if it is streamed as `chunks`. Only successful responses to `stream` requests
+            are streamed.
+        usage: final once the body is read.
+        endpoint: the "node/model" that served it.
     """
 
     __slots__ = ("_read", "_usage", "body", "endpoint", "headers", "status")

@@ -99,7 +99,10 @@ DISCOVER_S = 15.0
 class Models:
     """The model service behind `node.models`.
 
-    gossip: spreads this node's offers. cache: the shared response cache. spans: the trace sink, or None.
+    Args:
+        gossip: spreads this node's offers.
+        cache: the shared response cache.
+        spans: the trace sink, or None.
     """
 
     def __init__(
@@ -232,8 +235,9 @@ class Models:
     async def upstream(self, model: str, payer: str | None = None) -> Upstream | None:
         """Return the upstream that all of a model's endpoints share, or None. Raises UnknownMethod or Unreachable.
 
-        payer: of the request that depends on it. A job or detached run waits out an outage, because a guess would
-        change its requests, which then would not replay.
+        Args:
+            payer: of the request that depends on it. A job or detached run waits out an outage, because a guess would
+                change its requests, which then would not replay.
         """
         is_waiting = False
         while True:
@@ -279,7 +283,11 @@ class Models:
         return JobModels(job_key_settings(secrets, self._settings()), self._build_server, self._mesh.me.name)
 
     def metered(self, backend: Backend, name: str, settings: ModelSettings, *, unpriced: str) -> Backend:
-        """Put a backend under the mesh's limits. unpriced: the error if a budget applies and its price is unknown."""
+        """Put a backend under the mesh's limits.
+
+        Args:
+            unpriced: the error if a budget applies and its price is unknown.
+        """
         limited = partial(
             with_limits, name=name, settings=settings, limits=self.limits, spending=self.spending, unpriced=unpriced
         )
@@ -372,9 +380,11 @@ class Models:
     async def reload(self, *, try_again: bool = True) -> dict[str, list[str]]:
         """Reload models from the config files, and return the added, changed and removed names.
 
-        try_again: also clear cooldowns and circuit breakers, listing the affected models as "retried", and withdraw
-        the discovered models whose server is down. In-flight requests finish on their old endpoints. Raises ConfigError
-        without changing anything.
+        In-flight requests finish on their old endpoints. Raises ConfigError without changing anything.
+
+        Args:
+            try_again: also clear cooldowns and circuit breakers, listing the affected models as "retried", and withdraw
+                the discovered models whose server is down.
         """
         if self._config.discover_models:
             await self._discovery.poll(forget=try_again)

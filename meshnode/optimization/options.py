@@ -30,27 +30,34 @@ TEACHER = Rule(lambda given: isinstance(given, str | Teaching) and given != "", 
 class OptimizationOptions(RunOptions, total=False):
     """The options of every optimization. Once `budget_usd` is reached, the best state so far is the result.
 
-    strategy: the name of a search strategy. options: passed to it.
-    reflection_model: the mesh model that writes instructions for the strategy "gepa"; by default the program's.
-    teacher: the mesh model whose successful runs become demos. Scores and the result do not use it.
-    max_trials: the number of candidates to try, including the base. budget: an alias of it.
-    train: labeled examples for demos. Defaults to a seeded half of the examples, which is then excluded from scoring.
-    test: examples for the held-out score. test_share: without `test`, the share of the examples to set aside for it,
-        from the demos' half if there is one; 0 for none.
-    race: drop candidates that trail, instead of scoring each on every example.
-    max_demos: the maximum per candidate; 0 for none. By default 8, and one set of up to 32 is tried too.
-        "auto" chooses their number, from 0 to 64, and the strategy then varies everything else.
-    retrieve: also try showing each input its nearest examples. Such a state contains them all.
-    instructions: alternatives to choose among.
-    variables: the names of shared variables to vary within their rules, or a mapping of each name to its values.
-    models: the mesh models to choose among. The base runs on the first, unless its own model is listed.
-    target: a score, such as 85. The result is then the cheapest state that reaches it, or else the best one.
-    base: the initial state; by default, the promoted one. A resumed run keeps its own.
-    parallel: the number evaluated concurrently; by default 4, or more if there are too few examples for all workers.
-    rate: total program runs per second, including retries; None for no limit.
-    threshold: the metric's minimum score for a teacher's prediction to become a demo; by default, one near the best.
-    seed: seeds all random choices.
-    checkpoint_every: the number of trials between two checkpoints.
+    Attributes:
+        strategy: the name of a search strategy.
+        options: passed to it.
+        reflection_model: the mesh model that writes instructions for the strategy "gepa"; by default the program's.
+        teacher: the mesh model whose successful runs become demos. Scores and the result do not use it.
+        max_trials: the number of candidates to try, including the base.
+        budget: an alias of it.
+        train: labeled examples for demos. Defaults to a seeded half of the examples, which is then excluded from
+            scoring.
+        test: examples for the held-out score.
+        test_share: without `test`, the share of the examples to set aside for it, from the demos' half if there is one;
+            0 for none.
+        race: drop candidates that trail, instead of scoring each on every example.
+        max_demos: the maximum per candidate; 0 for none. By default 8, and one set of up to 32 is tried too. "auto"
+            chooses their number, from 0 to 64, and the strategy then varies everything else.
+        retrieve: also try showing each input its nearest examples. Such a state contains them all.
+        instructions: alternatives to choose among.
+        variables: the names of shared variables to vary within their rules, or a mapping of each name to its values.
+        models: the mesh models to choose among. The base runs on the first, unless its own model is listed.
+        target: a score, such as 85. The result is then the cheapest state that reaches it, or else the best one.
+        base: the initial state; by default, the promoted one. A resumed run keeps its own.
+        parallel: the number evaluated concurrently; by default 4, or more if there are too few examples for all
+            workers.
+        rate: total program runs per second, including retries; None for no limit.
+        threshold: the metric's minimum score for a teacher's prediction to become a demo; by default, one near the
+            best.
+        seed: seeds all random choices.
+        checkpoint_every: the number of trials between two checkpoints.
     """
 
     strategy: str
@@ -80,9 +87,11 @@ class OptimizationOptions(RunOptions, total=False):
 class OptimizeOptions(OptimizationOptions, AttachedOptions, total=False):
     """The options of `optimize`.
 
-    metric: the name of a metric, or a callable that this process computes.
-    labels: "typed" or "written": the form in which a callable gets the values of a data file; see `App.metric`.
-    on_progress: called after each trial, and periodically. on_run: called with the id of a saved run before it starts.
+    Attributes:
+        metric: the name of a metric, or a callable that this process computes.
+        labels: "typed" or "written": the form in which a callable gets the values of a data file; see `App.metric`.
+        on_progress: called after each trial, and periodically.
+        on_run: called with the id of a saved run before it starts.
     """
 
     metric: str | Metric

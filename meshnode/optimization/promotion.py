@@ -76,12 +76,14 @@ class Programs:
         on_warning: Callable[[str], None] | None = None,
         distributed: Distributed = "auto",
     ) -> ProgramResponse:
-        """Run a program once, with its promoted state unless `state` is given. user: who pays for its model requests.
-
-        on_warning: receives the ways in which the call differed from one Python process, which are also logged.
-        distributed: where to run, as for `evaluate`.
+        """Run a program once, with its promoted state unless `state` is given.
 
         Raises RemoteError if the program raised, MeshTimeout, BudgetUsedUp, UnknownMethod or Unreachable.
+
+        Args:
+            user: who pays for its model requests.
+            on_warning: receives the ways in which the call differed from one Python process, which are also logged.
+            distributed: where to run, as for `evaluate`.
         """
         timeout_s = self._timeout_of(program) if timeout_s is None else timeout_s
         try:
@@ -100,12 +102,14 @@ class Programs:
             raise error.__cause__ or error from None
 
     async def promote(self, program: str, state: Any, *, source: str = "", force: bool = False) -> PromotionChange:
-        """Make a state the program's default on every node. source: a label for the history.
-
-        state: as for `evaluate`, or the result of `optimize` or `demos.select`.
-        force: accept the result of `optimize` even if its held-out test shows that it is worse than its base.
+        """Make a state the program's default on every node.
 
         Raises InvalidInput if it is worse or cannot be loaded, TooLarge, UnknownMethod, NoLeader or OutcomeUnknown.
+
+        Args:
+            source: a label for the history.
+            state: as for `evaluate`, or the result of `optimize` or `demos.select`.
+            force: accept the result of `optimize` even if its held-out test shows that it is worse than its base.
         """
         if not force and (why := why_worse(_result_of(state))):
             raise InvalidInput(f"this state is worse than its base: {why}; pass force=True to promote it anyway")
@@ -161,7 +165,11 @@ class Programs:
 
 
 class BlockingPrograms:
-    """`Programs` for blocking code. run: runs a coroutine on the node's loop and waits for it."""
+    """`Programs` for blocking code.
+
+    Args:
+        run: runs a coroutine on the node's loop and waits for it.
+    """
 
     def __init__(self, run: Callable[[Coroutine[Any, Any, Any]], Any], programs: Programs) -> None:
         self._run = run

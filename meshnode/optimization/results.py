@@ -53,21 +53,26 @@ class TrialProgress(msgspec.Struct, frozen=True, kw_only=True):
 class OptimizationResult(msgspec.Struct, frozen=True, kw_only=True):
     """The best state found, and all trials in order, starting with the base.
 
-    score, base_score: 100 * the mean on the scoring set, rounded to 2 places. Selection makes `score` optimistic.
-    held_out: the unbiased scores; None without test examples.
-    train, examples: the sizes of the demo source and the scoring set.
-    evaluated: program runs, excluding resumed ones. cached: rows with a response from a cache.
-    complete: False if it was stopped early, for example by its dollar budget.
-    advised_budget_usd: if its own budget stopped it, the one with which to resume it.
-    spent: on mesh models, by all trials; None if there was no request.
-    run: the run id, if it was saved.
-    save_error: why autosave failed; `run` is then None.
-    mixed: the conditions that changed between or during its trials.
-    warnings: those of its trials' `EvaluationResult`s.
-    target, meets_target: the option, and whether the state reached it, confirmed by the test examples if any.
-    trade_offs: score against cost, the cheapest first; only with a target or several models.
-    kinds: the same for each kind of demos, if the nearest examples or a larger set were tried. With
-        `max_demos="auto"`, each size is a kind, such as "16 demos".
+    Attributes:
+        score: 100 * the mean on the scoring set, rounded to 2 places. Selection makes it optimistic.
+        base_score: the same for the base.
+        held_out: the unbiased scores; None without test examples.
+        train: the size of the demo source.
+        examples: the size of the scoring set.
+        evaluated: program runs, excluding resumed ones.
+        cached: rows with a response from a cache.
+        complete: False if it was stopped early, for example by its dollar budget.
+        advised_budget_usd: if its own budget stopped it, the one with which to resume it.
+        spent: on mesh models, by all trials; None if there was no request.
+        run: the run id, if it was saved.
+        save_error: why autosave failed; `run` is then None.
+        mixed: the conditions that changed between or during its trials.
+        warnings: those of its trials' `EvaluationResult`s.
+        target: the option of that name.
+        meets_target: whether the state reached it, confirmed by the test examples if any.
+        trade_offs: score against cost, the cheapest first; only with a target or several models.
+        kinds: the same for each kind of demos, if the nearest examples or a larger set were tried. With
+            `max_demos="auto"`, each size is a kind, such as "16 demos".
     """
 
     state: dict[str, Any]

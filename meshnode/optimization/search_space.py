@@ -54,20 +54,28 @@ Domain: TypeAlias = OneOf | Range
 class Space:
     """The set of candidate states.
 
-    base: the starting state, and the first candidate. demos: labeled examples, of which a state holds at most
-    `max_demos`. instructions: the candidate instructions. variables: each variable's domain, by name.
-    examples: the scoring set. version: lower for a run that an earlier release started.
-    groups: draws diverse sets of demos; without it, they are drawn uniformly. models: the mesh models to choose among.
-    target: if set, the cheapest state with this score is best.
-    retrieves_by: the fields by which a candidate finds its nearest examples; empty for no such candidate.
-    allows_larger: one candidate may exceed `max_demos`, which the user has not set.
-    shows_labeled: False if only a teacher's demos reach the program's prompts, as with ReAct.
-    chooses_size: the number of demos is chosen first. `max_demos` then only limits the nearest examples.
-    traced: the predictors whose calls a teacher records; if empty, its demos consist of the program's outputs.
-    teaches_first: a teacher runs before the strategy starts. solved: its demos, by index into `demos`. If there are
-    any, `groups` draws from them, and `labeled_groups` from the labeled examples.
-    fields: the roles of the examples' columns. listed: with `chooses_size`, the indices of the longest list of demos.
-    teaching: set if the user has chosen the teacher. has_own_demos: the program has demos even if a state has none.
+    Attributes:
+        base: the starting state, and the first candidate.
+        demos: labeled examples, of which a state holds at most `max_demos`.
+        instructions: the candidate instructions.
+        variables: each variable's domain, by name.
+        examples: the scoring set.
+        version: lower for a run that an earlier release started.
+        groups: draws diverse sets of demos; without it, they are drawn uniformly.
+        models: the mesh models to choose among.
+        target: if set, the cheapest state with this score is best.
+        retrieves_by: the fields by which a candidate finds its nearest examples; empty for no such candidate.
+        allows_larger: one candidate may exceed `max_demos`, which the user has not set.
+        shows_labeled: False if only a teacher's demos reach the program's prompts, as with ReAct.
+        chooses_size: the number of demos is chosen first. `max_demos` then only limits the nearest examples.
+        traced: the predictors whose calls a teacher records; if empty, its demos consist of the program's outputs.
+        teaches_first: a teacher runs before the strategy starts.
+        solved: its demos, by index into `demos`. If there are any, `groups` draws from them, and `labeled_groups` from
+            the labeled examples.
+        fields: the roles of the examples' columns.
+        listed: with `chooses_size`, the indices of the longest list of demos.
+        teaching: set if the user has chosen the teacher.
+        has_own_demos: the program has demos even if a state has none.
     """
 
     base: State = field(default_factory=dict)
@@ -123,9 +131,11 @@ class Space:
 class Candidate(msgspec.Struct, frozen=True):
     """A state to try. `parents` are the trials it was derived from, and `note` says how.
 
-    collect: indices into the space's demos. If set, the candidate collects demos from these instead of being scored.
-    original_instructions: those that the search started from, if the strategy has rewritten them.
-    saved_program: only for the base of a DSPy program, so that any checkpoint can become a file for DSPy.
+    Attributes:
+        collect: indices into the space's demos. If set, the candidate collects demos from these instead of being
+            scored.
+        original_instructions: those that the search started from, if the strategy has rewritten them.
+        saved_program: only for the base of a DSPy program, so that any checkpoint can become a file for DSPy.
     """
 
     state: dict[str, Any]
@@ -139,17 +149,23 @@ class Candidate(msgspec.Struct, frozen=True):
 class Trial(msgspec.Struct, frozen=True, kw_only=True):
     """The outcome of a candidate. Trial 0 is the base.
 
-    score: 100 * the mean score, rounded to 2 places. That of a dropped trial is capped below its race's winner.
-    examples: how many it was scored on. dropped: it left the race early, and cannot be the result.
-    demos: for a collecting trial, the solved examples with their predicted fields. For a DSPy program with several
-    predictors, each is {predictor: fields}. sources: their indices into `Space.demos`, if they are needed.
-    error: why the trial could not run (score 0), or the error of its first failed example.
-    failures: the number of failed examples by cause. failed_indexes: those examples. They score 0, or less than every
-    real score if the metric has negative ones.
-    scores: by index into `Space.examples`. feedback: the metric's feedback or the error, for the worst examples.
-    cost_usd: the model cost of its examples. spent_usd: that of the whole run when it ended. None if unknown.
-    excluded_usd, excluded: the cost and the successful examples that `usd_per_1000` leaves out.
-    meets_target: it was not dropped, and reached `Space.target`.
+    Attributes:
+        score: 100 * the mean score, rounded to 2 places. That of a dropped trial is capped below its race's winner.
+        examples: how many it was scored on.
+        dropped: it left the race early, and cannot be the result.
+        demos: for a collecting trial, the solved examples with their predicted fields. For a DSPy program with several
+            predictors, each is {predictor: fields}.
+        sources: their indices into `Space.demos`, if they are needed.
+        error: why the trial could not run (score 0), or the error of its first failed example.
+        failures: the number of failed examples by cause.
+        failed_indexes: those examples. They score 0, or less than every real score if the metric has negative ones.
+        scores: by index into `Space.examples`.
+        feedback: the metric's feedback or the error, for the worst examples.
+        cost_usd: the model cost of its examples.
+        spent_usd: that of the whole run when it ended. None if unknown.
+        excluded_usd: the cost that `usd_per_1000` leaves out.
+        excluded: the successful examples that it leaves out.
+        meets_target: it was not dropped, and reached `Space.target`.
     """
 
     number: int

@@ -42,9 +42,10 @@ class Strategy(Protocol):
 class Overhead(NamedTuple):
     """The work of a strategy besides its trials, which its optional method `overhead(trials)` estimates for a dry run.
 
-    requests: to `model`, with this many tokens each; an empty name means the program's model.
-    examples_shown: whole examples in each request, besides `prompt_tokens`.
-    instruction_tokens: what its candidates may add to each of the program's prompts.
+    Attributes:
+        requests: to `model`, with this many tokens each; an empty name means the program's model.
+        examples_shown: whole examples in each request, besides `prompt_tokens`.
+        instruction_tokens: what its candidates may add to each of the program's prompts.
     """
 
     program_runs: int = 0

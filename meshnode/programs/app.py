@@ -62,9 +62,20 @@ _SHAPES = {
 
 
 class App:
-    """A set of declarations, with one namespace per kind.
+    """A set of declarations, with one namespace per kind. Nodes load it by its location, such as "app:app".
 
     Declaring raises AppError for an invalid or duplicate name, or a wrong function signature.
+
+    Examples:
+        >>> app = meshnode.App()
+        >>> @app.lm
+        ... def model():
+        ...     return dspy.LM("mesh/gpt-4o-mini")
+        >>> @app.program("qa")
+        ... def qa():
+        ...     return dspy.ChainOfThought("question -> answer")
+        >>> list(app.programs)
+        ['qa']
     """
 
     def __init__(self) -> None:
@@ -98,16 +109,27 @@ class App:
         The builder returns a sync or async callable `(inputs: dict, session=None) -> dict`, an object with
         `init(session)` and `forward`, or a `dspy.Module`.
 
-        timeout_s: the timeout of one run; defaults to the caller's.
+        Args:
+            name: the name by which commands and other nodes call it.
+            timeout_s: the timeout of one run; defaults to the caller's.
+            build_timeout_s: the timeout of the builder; defaults to 120.
+            keeps: where a run's changes to the program persist. "nothing": each call gets a fresh copy. "caller":
+                across that caller's calls (`dspy.Module` only). "worker": across all calls in a worker, for counters,
+                caches and data too large to copy.
+            repeatable: False for a program with side effects. A run then never repeats a finished example to detect an
+                outage.
 
-        build_timeout_s: the timeout of the builder; defaults to 120.
+        Raises:
+            AppError: the name is invalid or taken, an option is invalid, or the builder needs arguments.
 
-        keeps: where a run's changes to the program persist. "nothing": each call gets a fresh copy. "caller": across
-        that caller's calls (`dspy.Module` only). "worker": across all calls in a worker, for counters, caches and data
-        too large to copy.
-
-        repeatable: False for a program with side effects. A run then never repeats a finished example to detect an
-        outage.
+        Examples:
+            >>> app = meshnode.App()
+            >>> @app.program("shout")
+            ... def shout():
+            ...     return lambda inputs: {"answer": inputs["text"].upper()}
+            >>> with meshnode.connect(app=app) as mesh:
+            ...     mesh.programs.call("shout", {"text": "hello"}).prediction
+            {'answer': 'HELLO'}
         """
         if keeps not in KEEPS:
             raise AppError(f"program {name!r}: keeps={keeps!r}; expected one of {', '.join(map(repr, KEEPS))}")
@@ -139,9 +161,22 @@ class App:
     def metric(self, name: str, *, labels: Labels | None = None) -> Callable[[F], F]:
         """Declare a metric with DSPy's signature: `(example, prediction, trace=None) -> float | bool`.
 
-        labels: the form in which the metric of a DSPy program gets the values of a data file. "typed": as objects of
-        the signature's types. "written": as the file has them. With either, it gets a real `dspy.Example` and the
-        program's own result. By default a value serves as both forms, and an ambiguous use warns.
+        Args:
+            name: the name to give as `--metric` or `metric=`.
+            labels: the form in which the metric of a DSPy program gets the values of a data file. "typed": as objects
+                of the signature's types. "written": as the file has them. With either, it gets a real `dspy.Example`
+                and the program's own result. By default a value serves as both forms, and an ambiguous use warns.
+
+        Raises:
+            AppError: the name is invalid or taken, `labels` is invalid, or the function has another signature.
+
+        Examples:
+            >>> app = meshnode.App()
+            >>> @app.metric("same_team", labels="typed")
+            ... def same_team(example, prediction, trace=None):
+            ...     return example.answer == prediction.answer
+            >>> list(app.metrics)
+            ['same_team']
         """
         if labels is not None and labels not in LABELS:
             raise AppError(f"metric {name!r}: labels={labels!r}; give 'typed' or 'written', or leave it out")
@@ -184,9 +219,25 @@ class App:
     ) -> Variable[T]:
         """Declare a shared variable and return its declaration, which programs use to read it.
 
-        type: float, int, bool, str, dict, list, "choice" or "module".
-        ge, le: the smallest and the largest number that is allowed.
-        choices: the allowed values of a str or choice variable; for a module, a dict from each choice to its builder.
+        Args:
+            name: its name in the whole mesh.
+            type: float, int, bool, str, dict, list, "choice" or "module".
+            initial: its value until one is set.
+            ge: the smallest number that is allowed.
+            le: the largest number that is allowed.
+            choices: the allowed values of a str or choice variable; for a module, a dict from each choice to its
+                builder.
+            description: what it means, for people.
+
+        Raises:
+            AppError: the name is taken, or the declaration is invalid.
+
+        Examples:
+            >>> app = meshnode.App()
+            >>> temperature = app.variable("temperature", float, 0.7, ge=0.0, le=2.0)
+            >>> with meshnode.variables_at("memory:", app=app) as variables:
+            ...     variables.get("temperature")
+            0.7
         """
         variable: Variable[T] = declare(name, type, initial, ge=ge, le=le, choices=choices, description=description)
         self._add("variable", name, self._variables, variable)

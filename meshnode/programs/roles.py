@@ -109,10 +109,13 @@ def role(
 ) -> Part:
     """Declare a role with its own settings, for use in `ecosystem`.
 
-    run: a program name, a sync or async function `(inputs, session=None) -> dict`, or another ecosystem. needed: False
-    lets calls skip the role if it fails; only "cache" and "monitor" are optional by default. tags: required node tags.
-    timeout_s: per call. by: an input name; equal values are routed to the same node. parallel: concurrent calls per
-    process.
+    Args:
+        run: a program name, a sync or async function `(inputs, session=None) -> dict`, or another ecosystem.
+        needed: False lets calls skip the role if it fails; only "cache" and "monitor" are optional by default.
+        tags: required node tags.
+        timeout_s: per call.
+        by: an input name; equal values are routed to the same node.
+        parallel: concurrent calls per process.
     """
     if not isinstance(run, str | Ecosystem) and not callable(run):
         raise AppError(f"a role must be a program's name, a function or an ecosystem, not a {type(run).__name__}")
@@ -146,11 +149,12 @@ def ecosystem(
 ) -> Ecosystem:
     """Group roles, including a coordinator, into an ecosystem for `app.add(...)`.
 
-    strategy: which roles restart when one exits: that role ("one_for_one"), also those declared after it
-    ("rest_for_one"), or all ("one_for_all"). After more than `restarts` restarts in `within_s` seconds, the ecosystem
-    stops on that node and escalates to its parent; the outermost restarts after a cooldown.
-
     Raises AppError for an invalid declaration.
+
+    Args:
+        strategy: which roles restart when one exits: that role ("one_for_one"), also those declared after it
+            ("rest_for_one"), or all ("one_for_all"). After more than `restarts` restarts in `within_s` seconds, the
+            ecosystem stops on that node and escalates to its parent; the outermost restarts after a cooldown.
     """
     if strategy not in get_args(Strategy):
         allowed = ", ".join(map(repr, get_args(Strategy)))

@@ -57,10 +57,24 @@ _OBSERVED = (forward_rows.KIND, request_rows.KIND)  # the user's script does the
 def load(run: str = LAST, *, runs: str | None = None, node: str | node_registry.LocalNode | None = None) -> StoredRun:
     """Load a run by id or name, or the newest run.
 
-    runs: a run store's URL. node: the name or HOST:HTTPPORT of a node, through which to read any run of its mesh. With
-    neither, it is the newest match in the default store and in the meshes of this machine's nodes.
+    Without `runs` and `node`, it is the newest match in the default store and in the meshes of this machine's nodes.
 
-    Raises InvalidInput if there is no such run, StorageError and Unreachable.
+    Args:
+        run: a run's id or name, or "last".
+        runs: a run store's URL.
+        node: the name or HOST:HTTPPORT of a node, through which to read any run of its mesh.
+
+    Raises:
+        InvalidInput: there is no such run.
+        StorageError: the store cannot be read.
+        Unreachable: the node does not respond.
+
+    Examples:
+        >>> with meshnode.connect() as mesh:
+        ...     result = mesh.evaluate("triage", "held_out.csv", metric="exact", name="no-demos")
+        >>> with meshnode.runs.load("no-demos") as run:
+        ...     run.score == result.score
+        True
     """
     if node is not None:
         return _load_from_mesh(run, _find_node(node, runs))
@@ -223,7 +237,11 @@ class StoredRun:
         return list((self.run.summary or {}).get("mixed") or conditions.mixed(self.conditions))
 
     def scores(self, *, trial: int | None = None) -> list[Scored]:
-        """Return each row's index, score and failure flag, by index. trial: as for `rows`."""
+        """Return each row's index, score and failure flag, by index.
+
+        Args:
+            trial: as for `rows`.
+        """
         return self._trial(trial).scores(self._store)
 
     def rows(
@@ -236,8 +254,11 @@ class StoredRun:
     ) -> Iterator[Row]:
         """Yield rows lazily, in index order.
 
-        failed: only failed rows. worst: only this many rows, lowest score first. indexes: only these rows.
-        trial: an optimization's trial; by default the best one, as in `score` and `state`.
+        Args:
+            failed: only failed rows.
+            worst: only this many rows, lowest score first.
+            indexes: only these rows.
+            trial: an optimization's trial; by default the best one, as in `score` and `state`.
         """
         rows = self._trial(trial)
         if not failed and worst is None and indexes is None:
@@ -328,8 +349,12 @@ class StoredRun:
         """Score the stored predictions with other metrics, as a new run. The program is not called.
 
         Functions and built-in metrics run in this thread. With `mesh`, a connection, named metrics run on its nodes,
-        functions get the types of a DSPy program's signatures, and `options` such as `budget_usd` go to its
-        `evaluate`. labels: as for `evaluate`. Raises InvalidInput, UnknownMethod or StorageError.
+        functions get the types of a DSPy program's signatures, and `options` such as `budget_usd` go to its `evaluate`.
+
+        Raises InvalidInput, UnknownMethod or StorageError.
+
+        Args:
+            labels: as for `evaluate`.
         """
 
         def score_on_mesh(inputs: Iterable[Mapping[str, Any]], on_row: Callable[[Row], None]) -> Spent | None:

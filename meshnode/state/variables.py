@@ -145,7 +145,7 @@ class Variables:
     def describe(self) -> list[dict[str, Any]]:
         """Each variable's declaration, value and version, sorted by name.
 
-        session: whether it ends with a session. holder: the name of that session's node, or None.
+        An entry's `session` says whether it ends with a session, and `holder` names that session's node, or is None.
         """
         known = sorted(self._state.machine.variables, key=lambda variable: variable.declaration.name)
         return [

@@ -36,11 +36,29 @@ FAILURE_LOG_LINES = 30
 
 
 class Cluster:
-    """A mesh of real nodes, "node-1" and so on: `with Cluster(3, app="app:app") as cluster`.
+    """A mesh of real nodes, "node-1" and so on, which runs inside a `with` block.
 
-    The nodes have a mesh key and data directories, and run jobs. Entering waits until they tolerate failures, and
-    raises MeshError if one does not start. Leaving removes everything, and adds the nodes' logs to an exception.
-    The cluster also ends with the process that entered it, even if that is killed.
+    The nodes have a mesh key and data directories, and run jobs. Entering waits until they tolerate failures. Leaving
+    removes everything, and adds the nodes' logs to an exception. The cluster also ends with the process that entered
+    it, even if that is killed.
+
+    Args:
+        nodes: their number.
+        app: "module:attribute", imported from `folder`.
+        docker: run containers of `image` instead of processes.
+        image: the name of that Docker image.
+        folder: the nodes' working directory.
+        env: environment variables of the nodes.
+        **settings: their `Config` fields.
+
+    Raises:
+        InvalidInput: `nodes` is below 1, or `app` is not a location.
+        MeshError: a node did not start.
+
+    Examples:
+        >>> with meshnode.testing.Cluster(3) as cluster:
+        ...     cluster.leader() in cluster.names
+        True
     """
 
     def __init__(
@@ -54,11 +72,6 @@ class Cluster:
         env: Mapping[str, str] | None = None,
         **settings: Any,
     ) -> None:
-        """Describe a cluster.
-
-        app: "module:attribute", imported from `folder`. docker: run containers of `image` instead of processes.
-        env: environment variables of the nodes. settings: their `Config` fields.
-        """
         if nodes < 1:
             raise InvalidInput(f"a cluster needs at least one node, not {nodes}")
         if not isinstance(app, str | None):
@@ -109,7 +122,12 @@ class Cluster:
         self._hosts, self._running, self._cut_off = None, {}, set()
 
     def connect(self, name: str | None = None, **options: Any) -> BlockingMesh:
-        """Return a client that closes with the cluster. name: its seed. options: as for `meshnode.connect`."""
+        """Return a client that closes with the cluster.
+
+        Args:
+            name: its seed.
+            **options: as for `meshnode.connect`.
+        """
         return self._clients.enter_context(meshnode.connect(**{**self.client_settings(name), **options}))
 
     def client_settings(self, name: str | None = None) -> dict[str, Any]:
@@ -166,7 +184,11 @@ class Cluster:
         return get_json(self._node(name), path)
 
     def logs(self, *names: str, lines: int | None = None) -> str:
-        """Return the logs of these nodes, or of all. lines: only so many from the end of each."""
+        """Return the logs of these nodes, or of all.
+
+        Args:
+            lines: only so many from the end of each.
+        """
         logs = {name: self._host_of(name).log(name).splitlines() for name in names or self.names}
         return "\n".join(f"{name} | {line}" for name, log in logs.items() for line in log[-(lines or 0) :])
 

@@ -25,9 +25,13 @@ CALL_ROLE = "ask role"  # pseudo-tool for role calls; not a valid tool name
 class ProgramSession:
     """The context of one program run.
 
-    id: the session or ecosystem call, or "". caller: the requesting node. attempt: starts at 1. variables: a read-only
-    snapshot from the start of the run. tools: callable as functions. user: the owner of the API key that
-    called the program, or "".
+    Attributes:
+        id: the session or ecosystem call, or "".
+        caller: the requesting node.
+        attempt: starts at 1.
+        variables: a read-only snapshot from the start of the run.
+        tools: callable as functions.
+        user: the owner of the API key that called the program, or "".
     """
 
     __slots__ = (

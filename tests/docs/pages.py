@@ -54,6 +54,12 @@ def readme_blocks(heading: str) -> list[str]:
     return re.findall(r"^```\w+\n(.*?)^```", section, re.DOTALL | re.MULTILINE)
 
 
+def reference_names() -> list[str]:
+    """Return the import paths of all that the API reference documents."""
+    pages = sorted(ROOT.glob("docs/api/*.md"))
+    return [name for page in pages for name in re.findall(r"^::: (\S+)", page.read_text(), re.MULTILINE)]
+
+
 def _inline(page: Path) -> Iterator[tuple[int, Token]]:
     for token in tokens(page):
         if token.type == "inline" and token.map is not None:

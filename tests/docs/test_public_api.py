@@ -11,15 +11,11 @@ from pkgutil import resolve_name
 
 import pytest
 
-from tests.docs.pages import ROOT
+from tests.docs.pages import ROOT, reference_names
 
 TABLE = (ROOT / "docs/python.md").read_text().partition("## Public modules\n")[2].partition("\n## ")[0]
 MODULES = ["meshnode", *re.findall(r"`(meshnode\.[\w.]+)`", TABLE)]
-REFERENCE = [
-    name
-    for page in sorted(ROOT.glob("docs/api/*.md"))
-    for name in re.findall(r"^::: (\S+)", page.read_text(), re.MULTILINE)
-]
+REFERENCE = reference_names()
 # Released names that stay in `__all__` without an entry in the reference. Never list a new name here.
 RETIRED = {
     "meshnode.errors": "error_of from_fault to_fault",

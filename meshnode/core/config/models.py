@@ -48,24 +48,37 @@ _GROUP_FIELDS = ("any_of", "floor", "examples", "metric", "second_usd")
 class ModelSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """Settings of one model endpoint. Times are in seconds.
 
-    base: the API's base URL, usually http://HOST:PORT/v1. None: the vendor's default. A section may list several.
-    model: the model's name on the server. None: the same as in the mesh.
-    api: openai (any compatible server), azure, anthropic, gemini, or the name of an installed provider.
-    key_file, key_env: the source of the API key. A relative path starts at the configuration file's directory.
-    parallel: the maximum number of concurrent requests; further requests wait.
-    requests_per_minute, tokens_per_minute, parallel_in_all, budget_usd: mesh-wide limits. None: unlimited.
-    budget_per: day, month (both in UTC), or ever.
-    price_input, price_output, price_cached: dollars per million tokens. None: the vendor's list price.
-    any_of: makes this a model group, served by one of the listed models. The default model comes first.
-    floor: the minimum fraction of `examples` (a data file) that a group member must get right, by `metric`.
-    second_usd: the cost assigned to one second of latency when comparing group members.
-    apis: the API formats that an OpenAI-compatible server gets untranslated. None: detect them.
-    context_tokens, max_output_tokens: the model's token limits. None: the server's, or the listed ones.
-    default_params, forced_params, dropped_params: request parameters, named as in chat completions.
-    headers, header_env: extra request headers, by value or by the environment variable that holds a secret value.
-    hedge: also send an unusually slow request to another node's endpoint. Both may be billed.
-    connect_timeout_s, timeout_s: timeouts for connecting, and for the whole request.
-    first_token_timeout_s, gap_timeout_s: timeouts for a stream's first token, and between tokens.
+    Attributes:
+        base: the API's base URL, usually http://HOST:PORT/v1. None: the vendor's default. A section may list several.
+        model: the model's name on the server. None: the same as in the mesh.
+        api: openai (any compatible server), azure, anthropic, gemini, or the name of an installed provider.
+        key_file: the file with the API key. A relative path starts at the configuration file's directory.
+        key_env: the environment variable with the API key.
+        parallel: the maximum number of concurrent requests; further requests wait.
+        requests_per_minute: a mesh-wide limit, like the next three. None: unlimited.
+        tokens_per_minute: the limit on tokens.
+        parallel_in_all: the limit on concurrent requests.
+        budget_usd: the limit on spend.
+        budget_per: day, month (both in UTC), or ever.
+        price_input: dollars per million input tokens. None: the vendor's list price.
+        price_output: the same for output tokens.
+        price_cached: the same for cached input tokens.
+        any_of: makes this a model group, served by one of the listed models. The default model comes first.
+        floor: the minimum fraction of `examples` (a data file) that a group member must get right, by `metric`.
+        second_usd: the cost assigned to one second of latency when comparing group members.
+        apis: the API formats that an OpenAI-compatible server gets untranslated. None: detect them.
+        context_tokens: the model's context length. None: the server's, or the listed one.
+        max_output_tokens: its longest output, with the same default.
+        default_params: request parameters that apply if a request lacks them, named as in chat completions.
+        forced_params: parameters that replace a request's own.
+        dropped_params: parameters that are removed from requests.
+        headers: extra request headers.
+        header_env: extra headers, each by the environment variable that holds its secret value.
+        hedge: also send an unusually slow request to another node's endpoint. Both may be billed.
+        connect_timeout_s: the timeout for connecting.
+        timeout_s: the timeout for the whole request.
+        first_token_timeout_s: the timeout for a stream's first token.
+        gap_timeout_s: the timeout between its tokens.
     """
 
     base: str | None = None

@@ -54,11 +54,21 @@ class DataFiles(Iterable[dict[str, Any]]):
 
 
 def read_examples(*paths: str | Path, columns: Columns | None = None, header: bool = True) -> DataFiles:
-    """The examples of data files: JSON, CSV, TSV, Excel, Parquet or Arrow, compressed or not; `-` is standard input.
+    """Return the examples of data files: JSON, CSV, TSV, Excel, Parquet or Arrow, compressed or not.
 
-    A path may be a pattern: "data/*.csv". `columns` maps names: `{"question": "prompt"}` or "question=prompt".
-    With `header=False` every row of a table is an example, with the fields `column1`, `column2` and so on, which
-    `columns` can take by position: "question=1,answer=2".
+    Args:
+        *paths: files, or patterns such as "data/*.csv"; `-` is standard input.
+        columns: maps a field to the column that has it: `{"question": "prompt"}` or "question=prompt".
+        header: with False, every row of a table is an example, with the fields `column1`, `column2` and so on, which
+            `columns` can take by position: "question=1,answer=2".
+
+    Raises:
+        InvalidInput: a file is missing, empty or malformed. This may be raised only during the iteration.
+
+    Examples:
+        >>> examples = list(meshnode.read_examples("support.csv"))
+        >>> examples[0]
+        {'ticket': 'Refund the double charge on this invoice', 'answer': 'billing'}
     """
     return DataFiles(paths, columns, header=header)
 

@@ -27,9 +27,23 @@ from meshnode.programs.state_validation import MODEL
 def load(program: Any, path: str | os.PathLike[str], **options: Any) -> Any:
     """Return a copy of a program in the state of a JSON file from `optimize`, `demos select`, `Optimize` or `save`.
 
-    Unlike DSPy's `load`, whose options it takes, it also reads retrieved demos, and the files of any release. A model
-    that `optimize` has chosen is called through the mesh if one is connected. A saved model gets the address and key of
-    the program's own or the configured one, if that has the same name or address. Raises InvalidInput.
+    Unlike DSPy's `load`, it also reads retrieved demos, and the files of any release. A model that `optimize` has
+    chosen is called through the mesh if one is connected. A saved model gets the address and key of the program's own
+    or the configured one, if that has the same name or address.
+
+    Args:
+        program: a DSPy module of the shape that the file was written for.
+        path: the file.
+        **options: those of DSPy's `load`.
+
+    Raises:
+        InvalidInput: the file cannot be read, or was written for another program.
+
+    Examples:
+        >>> from meshnode.dspy import load
+        >>> program = load(dspy.Predict("ticket -> answer"), "demos.json")
+        >>> len(program.demos)
+        16
     """
     state, models = state_and_models(path)
     loaded = (program.program if isinstance(program, WithNearestDemos) else program).deepcopy()

@@ -28,14 +28,21 @@ OMITS_MODEL = "JSON omits the model of a compiled submodule; use program.save(DI
 class Report:
     """How a compiled program did. Print it for a summary. Scores are 100 times the metric's mean.
 
-    held_out: the search's best program against the base, on examples that the search never saw; None without any.
-    kept_base: that program tested worse, so the result is the base. is_base: it is, for any reason.
-    model: the name of the chosen LM, if there was a choice. target, meets_target: the option, and whether it is met.
-    usd_per_1000: the cost of 1,000 calls of the result. spent_usd: that of the search. Both are None if unknown.
-    complete: False if the budget ended the search. trials: a summary of each candidate.
-    kinds: the best candidate with each kind of demos, on the scoring set. retrieves: the result has the nearest ones.
-    loading: how to save and load the result, if DSPy's defaults would not restore it.
-    warnings: those of the search, which were also logged.
+    Attributes:
+        held_out: the search's best program against the base, on examples that the search never saw; None without any.
+        kept_base: that program tested worse, so the result is the base.
+        is_base: it is, for any reason.
+        model: the name of the chosen LM, if there was a choice.
+        target: the option of that name.
+        meets_target: whether it is met.
+        usd_per_1000: the cost of 1,000 calls of the result.
+        spent_usd: that of the search. Both are None if unknown.
+        complete: False if the budget ended the search.
+        trials: a summary of each candidate.
+        kinds: the best candidate with each kind of demos, on the scoring set.
+        retrieves: the result has the nearest ones.
+        loading: how to save and load the result, if DSPy's defaults would not restore it.
+        warnings: those of the search, which were also logged.
     """
 
     held_out: HeldOut | None

@@ -52,25 +52,42 @@ MAX_TRIALS = 20
 class Optimize(Teleprompter):
     """Searches a module's demos, instructions and model, and tests the result on examples that it has not seen.
 
-    metric: a DSPy metric of any scale; higher is better. With the five arguments of `dspy.GEPA`, its feedback is used.
-    lms: the models to choose among. If one has no list price, list the cheapest first.
-    target: a score, such as 85. The result is then the cheapest program that reaches it, or else the best one.
-    reflection_lm: writes instructions with GEPA. Without it, only demos and models vary.
-    budget_usd: the most to spend, roughly and at list prices. If it does not cover all examples, a sample is scored.
-        In a job, that also holds for what is left of the job's budget.
-    max_trials: the number of candidates, including the base.
-    max_demos: for each predictor; 0 for none. By default 8, and one set of up to 32 is tried too.
-        "auto" chooses their number, from 0 to 64, instead of searching among sets.
-    retrieve: also try showing each input its nearest examples. If that wins, the result wraps the module, which is its
-        attribute `program`, and its file is read by `meshnode.dspy.load`.
-    num_threads: by default DSPy's, or the mesh's slots for a program from `mesh.remote`. seed: of all random choices.
+    The arguments from `teacher_settings` on are as in `dspy.BootstrapFewShotWithRandomSearch`.
 
-    These are as in `dspy.BootstrapFewShotWithRandomSearch`, whose other arguments are refused with a remedy.
-    teacher_settings: the `dspy.context` of the runs that become demos, such as `dict(lm=big)`.
-    metric_threshold: the score from which a run becomes a demo; by default, one near the best.
-    max_bootstrapped_demos, max_labeled_demos: the most runs in a prompt, and the size to which labeled examples fill
-        it. They replace `max_demos`.
-    num_candidate_programs: replaces `max_trials`.
+    Args:
+        metric: a DSPy metric of any scale; higher is better. With the five arguments of `dspy.GEPA`, its feedback is
+            used.
+        lms: the models to choose among. If one has no list price, list the cheapest first.
+        target: a score, such as 85. The result is then the cheapest program that reaches it, or else the best one.
+        reflection_lm: writes instructions with GEPA. Without it, only demos and models vary.
+        budget_usd: the most to spend, roughly and at list prices. If it does not cover all examples, a sample is
+            scored. In a job, that also holds for what is left of the job's budget.
+        max_trials: the number of candidates, including the base.
+        max_demos: for each predictor; 0 for none. By default 8, and one set of up to 32 is tried too. "auto" chooses
+            their number, from 0 to 64, instead of searching among sets.
+        retrieve: also try showing each input its nearest examples. If that wins, the result wraps the module, which is
+            its attribute `program`, and its file is read by `meshnode.dspy.load`.
+        num_threads: by default DSPy's, or the mesh's slots for a program from `mesh.remote`.
+        seed: of all random choices.
+        teacher_settings: the `dspy.context` of the runs that become demos, such as `dict(lm=big)`.
+        metric_threshold: the score from which a run becomes a demo; by default, one near the best.
+        max_bootstrapped_demos: the most runs in a prompt. It replaces `max_demos`, as the next one does.
+        max_labeled_demos: the size to which labeled examples fill the prompt.
+        num_candidate_programs: replaces `max_trials`.
+        **unsupported: the other arguments of DSPy's search, which are refused with a remedy.
+
+    Raises:
+        InvalidInput: an argument is invalid or unsupported, or two of them conflict.
+
+    Examples:
+        >>> from meshnode.dspy import Optimize
+        >>> train = [dspy.Example(row).with_inputs("ticket") for row in meshnode.read_examples("support.csv")]
+        >>> optimizer = Optimize(dspy.evaluate.answer_exact_match, max_demos="auto")
+        >>> with meshnode.connect(), dspy.context(lm=dspy.LM("mesh/gpt-4o-mini")):
+        ...     best = optimizer.compile(dspy.Predict("ticket -> answer"), trainset=train)
+        >>> best.report.is_base
+        False
+        >>> best.save("tuned.json")
     """
 
     def __init__(
@@ -129,13 +146,17 @@ class Optimize(Teleprompter):
     ) -> Any:
         """Return a copy of `student` in its best state, with a `Report` in `report`. A clearly better base wins.
 
-        If `student` has its own attribute `report`, the report is in `mesh_report`.
+        Args:
+            student: a DSPy module. If it has its own attribute `report`, the report is in `mesh_report`.
+            trainset: for demos and reflections.
+            valset: scores the candidates; by default, half of `trainset`.
+            testset: by default, a quarter of `valset` or `trainset`, if that makes 10 examples.
+            teacher: a program with the same predictors, whose runs become the demos. It keeps its own demos and models.
+            **unsupported: the other arguments of DSPy's search, which are refused with a remedy.
 
-        trainset: for demos and reflections. valset: scores the candidates; by default, half of `trainset`.
-        testset: by default, a quarter of `valset` or `trainset`, if that makes 10 examples.
-        teacher: a program with the same predictors, whose runs become the demos. It keeps its own demos and models.
-
-        Raises InvalidInput, or MeshError if no example succeeds or an outage does not end.
+        Raises:
+            InvalidInput: an argument or the data is invalid.
+            MeshError: no example succeeded, or an outage did not end.
         """
         refuse_others("compile", unsupported)
         if isinstance(student, dspy.Module) and not named_predictors(student):
@@ -231,13 +252,15 @@ class Optimize(Teleprompter):
 class GEPA(MeshGEPA):
     """A `dspy.GEPA` that takes the same arguments, reflects concurrently, and can test its result.
 
-    width: the proposals in each step; by default, it follows from the budget, the threads and the search's progress.
+    The further argument `width` is the number of proposals in each step. By default, it follows from the budget, the
+    threads and the search's progress.
     """
 
     def compile(self, student: Any, *, testset: Iterable[Any] | None = None, **options: Any) -> Any:
         """Return the best program, with a `Report` in `report`; see `dspy.GEPA`.
 
-        testset: examples for the held-out score, outside the budget. A clearly better base is the result.
+        Args:
+            testset: examples for the held-out score, outside the budget. A clearly better base is the result.
         """
         self._mesh_threads = lambda: slots_of(student)
         if testset is None:

@@ -109,7 +109,11 @@ class SweepHandle:
         await self._stop("pause")
 
     async def resume(self, *, budget_usd: float | None = None, prices: Prices | None = None) -> None:
-        """Continue the paused and failed members. budget_usd: a new total for the sweep, including what is spent."""
+        """Continue the paused and failed members.
+
+        Args:
+            budget_usd: a new total for the sweep, including what is spent.
+        """
         await self._mesh.state.barrier("linearizable")
         if all(one.status in ("done", "cancelled") and not self._has_children(one) for one in self.jobs):
             raise InvalidInput(f"each member of {self.id} is done or cancelled; submit it again with --reuse {self.id}")

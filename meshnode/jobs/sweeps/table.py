@@ -19,10 +19,12 @@ _COLUMNS = ("status", "score", "score_from", "cost_usd", "seconds", "host", "run
 
 
 class SweepMember(msgspec.Struct, frozen=True, kw_only=True):
-    """One row. Only a member that is done has a score. seconds: of all attempts.
+    """One row. Only a member that is done has a score.
 
-    score_from: FILE:FIELD, "held-out", or "last evaluation" or "optimized program" with its size.
-    cost_usd: None if unknown. If no copy of the job can be read, it has no values, and `reason` says so.
+    Attributes:
+        seconds: of all attempts.
+        score_from: FILE:FIELD, "held-out", or "last evaluation" or "optimized program" with its size.
+        cost_usd: None if unknown. If no copy of the job can be read, it has no values, and `reason` says so.
     """
 
     run: str
@@ -39,11 +41,15 @@ class SweepMember(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class SweepStatus(msgspec.Struct, frozen=True, kw_only=True):
-    """A sweep's table. run: its id. status: "done" only if every member is. names: those of the values.
+    """A sweep's table.
 
-    missing: how many members have not been submitted, and `reason` then says whether they still may be.
-    unconfirmed_usd: see `Spent`. It includes what a crash has left unattributed to a member.
-    pause: while members are paused, the cause of one, and the advice for all.
+    Attributes:
+        run: its id.
+        status: "done" only if every member is.
+        names: those of the values.
+        missing: how many members have not been submitted, and `reason` then says whether they still may be.
+        unconfirmed_usd: see `Spent`. It includes what a crash has left unattributed to a member.
+        pause: while members are paused, the cause of one, and the advice for all.
     """
 
     run: str

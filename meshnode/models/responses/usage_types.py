@@ -34,10 +34,13 @@ class UsageDetails(msgspec.Struct, omit_defaults=True):
 
 
 class Usage(msgspec.Struct, array_like=True):
-    """Token usage reported by the server. cached: the part of `prompt` served from its prompt cache.
+    """Token usage reported by the server.
 
-    estimated: the response ended before usage was reported, so tokens were counted in transit. money: the cost in
-    nanodollars, or None if unknown. details: only `written` and `tier` remain once the response is priced.
+    Attributes:
+        cached: the part of `prompt` served from its prompt cache.
+        estimated: the response ended before usage was reported, so tokens were counted in transit.
+        money: the cost in nanodollars, or None if unknown.
+        details: only `written` and `tier` remain once the response is priced.
     """
 
     prompt: int = 0

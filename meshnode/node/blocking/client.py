@@ -231,9 +231,23 @@ class BlockingMesh:
     def hold(
         self, name: str, *, ttl_s: float = 30.0, timeout_s: float | None = None
     ) -> AbstractContextManager[BlockingHolderSession]:
-        """Wait to become the only holder of a name: `with mesh.hold("scheduler") as session`; see `Node.hold`.
+        """Wait to become the only holder of a name, for the length of a `with` block; see `Node.hold`.
 
         Blocking code cannot be canceled, so the block must read `session.alive`.
+
+        Args:
+            name: the name of the lock or role.
+            ttl_s: how many seconds the name stays taken if this process dies.
+            timeout_s: the longest wait; 0 tries once, and None waits forever.
+
+        Raises:
+            MeshTimeout: the name was still taken after `timeout_s`.
+            InvalidInput: the name or a duration is invalid.
+
+        Examples:
+            >>> with meshnode.connect() as mesh, mesh.hold("scheduler", timeout_s=30) as session:
+            ...     session.alive
+            True
         """
         if self._must_warn_of_private_hold:
             self._must_warn_of_private_hold = False
@@ -283,9 +297,27 @@ class BlockingMesh:
         return self._run(self._node.call_tool(peer, name, args, timeout_s=timeout_s))
 
     def evaluate(self, program: str, examples: Examples, **options: Unpack[EvaluateOptions]) -> EvaluationResult:
-        """Evaluate a program over the mesh and wait for the result; see `Node.evaluate`.
+        """Evaluate a program over the mesh and wait for the result, like `Node.evaluate`.
 
         `on_progress` is called on the node's thread. If every example failed, the log has the first one's error.
+
+        Args:
+            program: the name of a program of the app.
+            examples: a list, an iterator or an asynchronous iterator of mappings, or the path of a data file.
+            **options: see `EvaluateOptions`.
+
+        Raises:
+            InvalidInput: an option or the data is invalid.
+            UnknownMethod: there is no such program or metric.
+            Unreachable: no node can run the program.
+            AppError: the program cannot be built.
+            BudgetUsedUp: a budget ended the run.
+
+        Examples:
+            >>> with meshnode.connect() as mesh:
+            ...     result = mesh.evaluate("triage", "held_out.csv", metric="exact", state="demos.json")
+            >>> result.score > 50, result.failed
+            (True, 0)
         """
         self._warn_of_version(program)
         with self._warn_of_model(program, f"mesh.Evaluate(devset=…, metric=…)(mesh.remote({program!r}))"):
@@ -318,8 +350,19 @@ class BlockingMesh:
     def remote(self, name: str, program: Any = None) -> Any:
         """Return the app's program as a `dspy.Module` that runs on the mesh, or locally if there are no peers.
 
-        program: a starting point, either a compiled program of the same shape or a state (a dict, JSON bytes or a file
-        path); by default, its promoted state. Raises AppError for an unknown program.
+        Args:
+            name: the name of a DSPy program of the app that was given to `connect`.
+            program: a starting point, either a compiled program of the same shape or a state (a dict, JSON bytes or a
+                file path); by default, its promoted state.
+
+        Raises:
+            AppError: the app has no such program, or DSPy is not installed.
+
+        Examples:
+            >>> with meshnode.connect(app="triage:app") as mesh:
+            ...     triage = mesh.remote("triage", "demos.json")
+            ...     triage(ticket="My password is wrong").answer
+            'accounts'
         """
         if program is None:
             program = self._run(promotion_for_run(self._node.mesh, name)).state
@@ -403,7 +446,24 @@ class BlockingMesh:
             raise AppError("DSPy is not installed here; pip install 'meshnode[dspy]'") from None
 
     def optimize(self, program: str, examples: Examples, **options: Unpack[OptimizeOptions]) -> OptimizationResult:
-        """Look for the best state of a program and wait for the result; see `Node.optimize`."""
+        """Look for the best state of a program and wait for the result, like `Node.optimize`.
+
+        Args:
+            program: the name of a program that accepts a state.
+            examples: the data that candidates are scored on, as for `evaluate`.
+            **options: see `OptimizeOptions`.
+
+        Raises:
+            InvalidInput: there is nothing to vary, or the strategy is unknown.
+            BudgetUsedUp: not even the base was scored.
+            MeshError: every example failed because of a missing key, model or file; or as in `evaluate`.
+
+        Examples:
+            >>> with meshnode.connect() as mesh:
+            ...     result = mesh.optimize("triage", "support.csv", metric="exact", max_trials=4, budget_usd=1)
+            >>> result.score > result.base_score
+            True
+        """
         self._warn_of_version(program)
         with self._warn_of_model(program, f"mesh.RandomSearch(metric=…).compile(mesh.remote({program!r}), trainset=…)"):
             return self._run(self._node.optimize(program, examples, **options))
@@ -493,14 +553,25 @@ class BlockingMesh:
 def connect(*seeds: str, app: App | str | None = None, **settings: Any) -> BlockingMesh:
     """Join a mesh as a client, for blocking code: notebooks, scripts, DSPy.
 
-    seeds: gossip addresses (HOST:PORT). app: an App or its location ("app:app"); its programs run locally if no node
-    has them. settings: `Config` fields. Inside a job, no seeds are needed, and hosts run the app from its files.
-
     Without seeds, it uses those in MESHNODE_SEEDS. Without these too, it joins this machine's mesh: the one saved by
     `meshnode up` or `meshnode join`, or else that of the running nodes, such as a local cluster. If there is none, or
     if it has a `key_file`, `data_dir` or `role` of its own, this process is a mesh by itself, as with `seeds=()`.
+    Inside a job, no seeds are needed, and hosts run the app from its files.
 
-    Raises JoinError if no seed responds within `join_timeout_s`, and ConfigError if gevent has patched threads.
+    Args:
+        *seeds: the gossip addresses of any members, as HOST:PORT.
+        app: an App or its location, such as "app:app". Its programs run locally if no node has them.
+        **settings: fields of `Config`.
+
+    Raises:
+        JoinError: no seed responded within `join_timeout_s`.
+        AppError: the app does not load.
+        ConfigError: a setting is invalid, or gevent has patched threads.
+
+    Examples:
+        >>> with meshnode.connect() as mesh:
+        ...     [member.name for member in mesh.members() if member.programs]
+        ['node-1', 'node-2', 'node-3']
     """
     refuse_while_loading("connect to a mesh")
     if app is not None:

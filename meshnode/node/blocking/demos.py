@@ -39,7 +39,23 @@ class BlockingDemos:
         self._demos = demos
 
     def select(self, program: str, train: Examples, **options: Unpack[SelectArguments]) -> Selection:
-        """Choose demos for a program; see `Demos.select`. `on_progress` is called on the node's thread."""
+        """Choose demos for a program, like `Demos.select`. `on_progress` is called on the node's thread.
+
+        Args:
+            program: the name of a program that accepts a state.
+            train: examples, or the path of a data file.
+            **options: the other arguments of `Demos.select`, such as `k` and `metric`, and the `SelectOptions`.
+
+        Raises:
+            RemoteError: every run of the program failed.
+            MeshError: every run scored 0; or as in `evaluate`.
+
+        Examples:
+            >>> with meshnode.connect() as mesh:
+            ...     selection = mesh.demos.select("triage", "support.csv", k="auto", budget_usd=1)
+            >>> selection.decided, len(selection.demos)
+            ('mesh', 16)
+        """
         payer = named_run() if options.get("budget_usd") is None else current_run().payer
 
         async def select() -> Selection:

@@ -62,8 +62,10 @@ class LiveTopics:
     def publish(self, topic: str, value: Any, *, ttl_s: float | None = DEFAULT_TTL_S) -> None:
         """Replace this member's value of a topic, without waiting. A value of None withdraws it.
 
-        ttl_s: the value is withdrawn after this long; None leaves it until this member stops.
         Raises InvalidInput, TooLarge or Closed.
+
+        Args:
+            ttl_s: the value is withdrawn after this long; None leaves it until this member stops.
         """
         declared = self._declare(topic)
         if ttl_s is not None and not (isinstance(ttl_s, int | float) and 0 < ttl_s < math.inf):
@@ -89,8 +91,11 @@ class LiveTopics:
     def subscribe(self, topic: str, *, node: str | None = None) -> LiveSubscription:
         """Return an asynchronous iterator over a topic's current values and their changes, including this member's.
 
-        node: a name or id, to receive only that member's value, directly. A name is followed to the member that has it
-        now, as in a call. Raises InvalidInput, Unreachable or Closed.
+        Raises InvalidInput, Unreachable or Closed.
+
+        Args:
+            node: a name or id, to receive only that member's value, directly. A name is followed to the member that has
+                it now, as in a call.
         """
         declared, subscription = self._declare(topic), LiveSubscription(topic, self._directory)
         if node is None:

@@ -405,20 +405,23 @@ class CoreNode:
     def session(self, *, ttl_s: float = 30.0, metadata: Mapping[str, str] | None = None) -> Session:
         """Return a session for `async with`. Variables registered in it are removed when it ends.
 
-        ttl_s: how many seconds the session outlives this node, if the node dies.
-
         Entering it raises InvalidInput, NoLeader or OutcomeUnknown.
+
+        Args:
+            ttl_s: how many seconds the session outlives this node, if the node dies.
         """
         return self._running().sessions.make(ttl_s, metadata)
 
     def hold(self, name: str, *, ttl_s: float = 30.0, timeout_s: float | None = None) -> Hold:
         """Wait to become the only holder of a name: `async with node.hold("scheduler") as session`.
 
-        ttl_s: how many seconds the name stays taken if this node dies. timeout_s: the longest wait; 0 tries once.
-
         Entering it raises MeshTimeout, InvalidInput or Closed. If the session is lost, the block is canceled, and
         raises SessionEnded. So it does when the node stops, but then keeps the name while it cleans up, for at most
         `leave_timeout_s`.
+
+        Args:
+            ttl_s: how many seconds the name stays taken if this node dies.
+            timeout_s: the longest wait; 0 tries once.
         """
         return Hold(self._running().sessions, name, ttl_s, timeout_s)
 
@@ -431,12 +434,35 @@ class CoreNode:
         timeout_s: float | None = None,
         channel: Literal["inference", "coordination"] = "inference",
     ) -> Coroutine[Any, Any, Any]:
-        """Call an `@app.handler` on a peer, given by name or id. `args` and the result must be serializable.
+        """Call an `@app.handler` on a peer, and return its result, which must be serializable.
 
-        channel: "coordination" is for small, urgent calls. They start in order, and overtake a backlog on inference.
+        Args:
+            peer: a member's name or id.
+            method: the handler's name.
+            args: any serializable value.
+            timeout_s: by default, the setting `call_timeout_s`.
+            channel: "coordination" is for small, urgent calls. They start in order, and overtake a backlog on
+                inference.
 
-        Raises Unreachable, Overloaded, TooLarge, MeshTimeout, UnknownMethod, InvalidInput, or RemoteError if the
-        handler raises.
+        Raises:
+            RemoteError: the handler raised an exception.
+            UnknownMethod: the peer has no such handler.
+            Unreachable: the peer is unknown or down.
+            Overloaded: too many calls to it are in flight.
+            MeshTimeout: no response arrived in time.
+            TooLarge: a message exceeds the channel's limit.
+            InvalidInput: an argument is invalid.
+
+        Examples:
+            >>> app = meshnode.App()
+            >>> @app.handler("add")
+            ... async def add(args, context):
+            ...     return args["a"] + args["b"]
+            >>> async def main():
+            ...     async with meshnode.Node(meshnode.Config(port=0, name="host-a"), app=app) as node:
+            ...         return await node.call("host-a", "add", {"a": 1, "b": 2})
+            >>> asyncio.run(main())
+            3
         """
         return self.mesh.call(peer, method, args, timeout_s=timeout_s or self.config.call_timeout_s, channel=channel)
 

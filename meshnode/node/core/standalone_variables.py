@@ -149,8 +149,20 @@ def variables_at(
 ) -> VariablesAt:
     """Open shared variables without a node, for `with` or `async with`.
 
-    url: "memory:" (this process only) or "redis://HOST:6379/0". app: registers its declared variables. writer: the
-    author recorded for changes; defaults to host:pid. Entering raises ConfigError, or NoLeader if the backend is
-    unreachable for `timeout_s`.
+    Args:
+        url: "memory:" (this process only) or "redis://HOST:6379/0".
+        app: registers its declared variables.
+        writer: the author recorded for changes; defaults to host:pid.
+        timeout_s: how long to wait for the backend.
+
+    Raises:
+        ConfigError: the URL is invalid.
+        NoLeader: the backend is unreachable for `timeout_s`.
+
+    Examples:
+        >>> with meshnode.variables_at("memory:") as variables:
+        ...     _ = variables.register("retries", int, 3)
+        ...     variables.get("retries")
+        3
     """
     return VariablesAt(url, app, writer or f"{os.uname().nodename.split('.')[0]}:{os.getpid()}", timeout_s)

@@ -40,11 +40,12 @@ PLAIN_TYPES = frozenset({bytes, str, int, float, bool, list, dict, tuple, type(N
 class Context(msgspec.Struct, frozen=True, gc=False):
     """The second argument of a handler or listener.
 
-    peer: the caller's node id.
-    deadline: when the caller stops waiting, on the event loop's clock.
-    trace: the call's trace headers, if any.
-    channel: the channel that carried the call; None for events and queries, which gossip carries.
-    node: the node that runs the handler.
+    Attributes:
+        peer: the caller's node id.
+        deadline: when the caller stops waiting, on the event loop's clock.
+        trace: the call's trace headers, if any.
+        channel: the channel that carried the call; None for events and queries, which gossip carries.
+        node: the node that runs the handler.
     """
 
     peer: str

@@ -73,16 +73,32 @@ log = get_logger("meshnode.node")
 
 
 class Node(CoreNode):
-    """A member of the mesh, for asyncio: `async with Node(Config(seeds=["host-a:7700"]), app=app) as node`.
+    """A member of the mesh, for asyncio. It runs inside `async with`, and a failed start leaves nothing open.
 
-    Starting raises ConfigError (a port is taken or a setting is invalid), AppError (the app does not load) or JoinError
-    (no seed accepted the node), and leaves nothing open. `mesh` is the interface for internal components.
+    `mesh` is the interface for internal components.
+
+    Args:
+        config: its settings, such as `seeds`; by default, those of the environment.
+        app: an App or its location, such as "app:app".
+        identity: a preloaded identity.
+
+    Raises:
+        ConfigError: a port is taken, or a setting is invalid.
+        AppError: the app does not load.
+        JoinError: no seed accepted the node.
+
+    Examples:
+        >>> async def main():
+        ...     async with meshnode.Node(meshnode.Config(port=0)) as node:
+        ...         await node.variables.register("temperature", float, 0.7)
+        ...         return await node.variables.get("temperature")
+        >>> asyncio.run(main())
+        0.7
     """
 
     def __init__(
         self, config: Config | None = None, *, app: App | str | None = None, identity: Identity | None = None
     ) -> None:
-        """Create a node. app: an App or its location, "app:app". identity: a preloaded identity."""
         if app is not None:
             check_app(app)
         super().__init__(config, identity=identity)
@@ -209,15 +225,31 @@ class Node(CoreNode):
     async def evaluate(self, program: str, examples: Examples, **options: Unpack[EvaluateOptions]) -> EvaluationResult:
         """Run every example through a program, on the mesh or locally, and score the predictions.
 
-        examples: a list, an iterator or an asynchronous iterator of mappings, or the path of a data file.
-        options: see `meshnode.EvaluateOptions`.
-
         The result has the rows in input order. An example that times out is a failed row. Cancellation also cancels
-        tasks in flight.
+        tasks in flight. An exception of `examples`, `on_row` or the run store ends the run, and is raised.
 
-        Raises InvalidInput (a bad option or data set), Unreachable (no node to run it on), UnknownMethod (no such
-        program or metric), AppError (the program can't be built), BudgetUsedUp, and what `examples`, `on_row` or the
-        run store raise.
+        Args:
+            program: the name of a program of the app.
+            examples: a list, an iterator or an asynchronous iterator of mappings, or the path of a data file.
+            **options: see `EvaluateOptions`.
+
+        Raises:
+            InvalidInput: an option or the data is invalid.
+            UnknownMethod: there is no such program or metric.
+            Unreachable: no node can run the program.
+            AppError: the program cannot be built.
+            BudgetUsedUp: a budget ended the run.
+
+        Examples:
+            >>> app = meshnode.App()
+            >>> @app.program("shout")
+            ... def shout():
+            ...     return lambda inputs: {"answer": inputs["text"].upper()}
+            >>> async def main():
+            ...     async with meshnode.Node(meshnode.Config(port=0), app=app) as node:
+            ...         return await node.evaluate("shout", [{"text": "hi", "answer": "HI"}], metric="exact")
+            >>> asyncio.run(main()).score
+            100.0
         """
         request = evaluation_request(program, await self._completed(program, options))
         with self.active_evaluations.watch(program, request.on_progress) as note:
@@ -230,8 +262,9 @@ class Node(CoreNode):
     ) -> dict[str, EvaluationResult]:
         """Evaluate several variants, dropping those that trail. Returns their results; a dropped one's is incomplete.
 
-        variants: the options of `evaluate` that differ, such as `model` or `state`, by label. options: the shared ones;
-        `on_progress` gets a `RaceProgress`.
+        Args:
+            variants: the options of `evaluate` that differ, such as `model` or `state`, by label.
+            **options: the shared ones; `on_progress` gets a `RaceProgress`.
         """
         on_progress = options.pop("on_progress", None)
         given = {label: await self._completed(program, {**options, **own}) for label, own in variants.items()}
@@ -245,10 +278,15 @@ class Node(CoreNode):
     ) -> OptimizationResult:
         """Look for the state with which a program scores best: instructions, demos, variables.
 
-        examples: the data that candidates are scored on. options: see `meshnode.OptimizeOptions`.
+        Args:
+            program: the name of a program that accepts a state.
+            examples: the data that candidates are scored on, as for `evaluate`.
+            **options: see `OptimizeOptions`.
 
-        Raises InvalidInput (nothing to vary, unknown strategy), MeshError if every example fails because of a missing
-        key, model or file, BudgetUsedUp if even the base was not scored, and anything that `evaluate` raises.
+        Raises:
+            InvalidInput: there is nothing to vary, or the strategy is unknown.
+            BudgetUsedUp: not even the base was scored.
+            MeshError: every example failed because of a missing key, model or file; or as in `evaluate`.
         """
         request = optimization_request(program, await self._completed(program, options))
         with self.active_evaluations.watch(program, request.on_progress, OPTIMIZATION) as note:

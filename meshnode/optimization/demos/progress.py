@@ -26,14 +26,16 @@ RETAINED_ROUNDS = 8
 class RoundProgress(Event, array_like=True, frozen=True, kw_only=True):
     """One validator's current view of a round.
 
-    phase: "invited", then the log's phases, then "vote". It ends as "decided" (by the mesh), "local" (the initiator
-    fell back to local selection) or "ended" (this validator timed out).
-    spoken: the validators that completed the phase; during voting, the most votes seen for one value.
-    best: the best score so far; None before scores are revealed.
-    result, certificate: hex SHA-256 digests of the demos and the certificate; empty before a decision.
-    estimated_runs: in phase "invited", the program runs that the selection will take on all nodes together; 0 in a
-    report of a wait before any invitation.
-    reason: why the round ended without a decision, or what it is waiting for.
+    Attributes:
+        phase: "invited", then the log's phases, then "vote". It ends as "decided" (by the mesh), "local" (the initiator
+            fell back to local selection) or "ended" (this validator timed out).
+        spoken: the validators that completed the phase; during voting, the most votes seen for one value.
+        best: the best score so far; None before scores are revealed.
+        result: the hex SHA-256 digest of the demos; empty before a decision.
+        certificate: the same for the certificate.
+        estimated_runs: in phase "invited", the program runs that the selection will take on all nodes together; 0 in a
+            report of a wait before any invitation.
+        reason: why the round ended without a decision, or what it is waiting for.
     """
 
     command: ClassVar[str] = "mesh.demos.round"

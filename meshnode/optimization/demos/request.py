@@ -119,15 +119,19 @@ class _DataOptions(TypedDict, total=False):
 class SelectOptions(RemoteSelectOptions, _DataOptions, total=False):
     """The further options of `Demos.select`.
 
-    teacher: the mesh model whose successful runs become demos. Scores and the result use the program's own model.
-    val: the examples that score the demos, which then all come from `train`; by default, a part of `train`.
-    test: the examples for `Selection.held_out`. test_share: without them, the share of `val` or `train` to set aside.
-    base: the state to start from, as for `optimize`. It is kept if the result is clearly worse.
-    seed: of all random choices; by default 0.
-    tolerate: the number of lying nodes to check scores against, or "max" for a third of the nodes; by default 1, from
-    four nodes up. Each adds one run of every example.
-    name, budget_usd, tags, task_timeout_s, run, keep: as for `evaluate`. store: as its option `runs`.
-    on_run: called with the id of the stored run.
+    `name`, `budget_usd`, `tags`, `task_timeout_s`, `run` and `keep` are as for `evaluate`.
+
+    Attributes:
+        teacher: the mesh model whose successful runs become demos. Scores and the result use the program's own model.
+        val: the examples that score the demos, which then all come from `train`; by default, a part of `train`.
+        test: the examples for `Selection.held_out`.
+        test_share: without them, the share of `val` or `train` to set aside.
+        base: the state to start from, as for `optimize`. It is kept if the result is clearly worse.
+        seed: of all random choices; by default 0.
+        tolerate: the number of lying nodes to check scores against, or "max" for a third of the nodes; by default 1,
+            from four nodes up. Each adds one run of every example.
+        store: as the option `runs` of `evaluate`.
+        on_run: called with the id of the stored run.
     """
 
     keep: Annotated[bool, FLAG]

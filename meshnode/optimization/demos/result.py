@@ -28,10 +28,13 @@ ALL_ZERO = (
 class TriedSize(msgspec.Struct, frozen=True, kw_only=True):
     """A number of demos that the search has scored.
 
-    score: 100 times the metric's mean on so many `examples`. That of the chosen size is optimistic.
-    prompt_tokens: of one call of the program, over all its requests. usd_per_1000: the model cost of 1,000 calls.
-    Both leave out the metric's requests, and are None if unknown, as they are when a cache has served every run.
-    failed: the examples on which the program failed. error: why, if it failed on all of them.
+    Attributes:
+        score: 100 times the metric's mean on so many `examples`. That of the chosen size is optimistic.
+        prompt_tokens: of one call of the program, over all its requests.
+        usd_per_1000: the model cost of 1,000 calls. Both leave out the metric's requests, and are None if unknown, as
+            they are when a cache has served every run.
+        failed: the examples on which the program failed.
+        error: why, if it failed on all of them.
     """
 
     demos: int
@@ -46,23 +49,30 @@ class TriedSize(msgspec.Struct, frozen=True, kw_only=True):
 class Selection(msgspec.Struct, frozen=True, kw_only=True):
     """The selected demos, in the order in which they were scored. With `k="auto"`, there may be none.
 
-    scores: for each demo, the mean score of the sequence, on the metric's scale. It is optimistic; see `held_out`.
-    traces: for each demo the steps of the run it came from, none for a plain example
-        (see `meshnode.optimization.demos.trace`). proposers: for each demo the nodes that proposed it.
-    digest: hex; equal on all nodes for one round.
-    decided: "mesh", or "local" if this node chose alone. `reason` then says why, and `proof` is None.
-    tolerated: the number of lying validators that the scores were checked against. None for a local selection.
-    fault_tolerance: "byzantine-tolerant" if that is at least one, or else "crash-tolerant": all must be honest.
+    The proof does not cover `warnings` and the attributes after it.
 
-    The proof does not cover these. warnings: all of the run's warnings.
-    warning: those that arose during the search and its test, such as a short deadline, in one string.
-    held_out: the scores of the demos and of the base on examples that the search never saw; None if there were too few.
-    has_base: the base was given, or has demos. Otherwise it is the program without any.
-    kept_base: that base is clearly better. `state` and `dspy_state` are then the base's, and `demos` were rejected.
-    run: the id of the stored run. spent: on models; None without a request, or if a session or job paid.
-    dspy_state: a DSPy program's `state`, in the form for its `load_state`. hosts: the proposers' names, by node id.
-    base: the state to which the demos were added. inputs: the fields that the program takes.
-    sizes: each number of demos that was tried, the largest first.
+    Attributes:
+        scores: for each demo, the mean score of the sequence, on the metric's scale. It is optimistic; see `held_out`.
+        traces: for each demo the steps of the run it came from, none for a plain example (see
+            `meshnode.optimization.demos.trace`).
+        proposers: for each demo the nodes that proposed it.
+        digest: hex; equal on all nodes for one round.
+        decided: "mesh", or "local" if this node chose alone. `reason` then says why, and `proof` is None.
+        tolerated: the number of lying validators that the scores were checked against. None for a local selection.
+        fault_tolerance: "byzantine-tolerant" if that is at least one, or else "crash-tolerant": all must be honest.
+        warnings: all of the run's warnings.
+        warning: those that arose during the search and its test, such as a short deadline, in one string.
+        held_out: the scores of the demos and of the base on examples that the search never saw; None if there were too
+            few.
+        has_base: the base was given, or has demos. Otherwise it is the program without any.
+        kept_base: that base is clearly better. `state` and `dspy_state` are then the base's, and `demos` were rejected.
+        run: the id of the stored run.
+        spent: on models; None without a request, or if a session or job paid.
+        dspy_state: a DSPy program's `state`, in the form for its `load_state`.
+        hosts: the proposers' names, by node id.
+        base: the state to which the demos were added.
+        inputs: the fields that the program takes.
+        sizes: each number of demos that was tried, the largest first.
     """
 
     demos: list[dict[str, Any]]

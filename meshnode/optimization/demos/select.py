@@ -54,8 +54,10 @@ log = get_logger("meshnode.demos")
 class Demos:
     """A node's demo selection service. `sign` and `public_key` are the node's; `mesh_id()` is valid after joining.
 
-    make: the validator factory. weights_in: returns the state backend for shared variables; defaults to the mesh's
-    state. scope: without it, selections use the nodes' current apps and are not stored.
+    Args:
+        make: the validator factory.
+        weights_in: returns the state backend for shared variables; defaults to the mesh's state.
+        scope: without it, selections use the nodes' current apps and are not stored.
     """
 
     def __init__(
@@ -120,19 +122,26 @@ class Demos:
         """Choose k demos for a program from a training set.
 
         If the mesh cannot decide, this node selects alone, and the result's `decided` is "local". Cancellation stops
-        the runs on all nodes. Raises RemoteError if every run of the program fails, MeshError if all score 0, and
-        otherwise as `evaluate` does.
+        the runs on all nodes.
 
-        train: examples or the path of a data file, as for `evaluate`.
-        k: "auto" chooses the number too, from 0 to 64, and takes far fewer runs than a fixed one.
-        weights: of quality, diversity and cost; None uses the shared variables.
-        deadline_s: the time limit; None allows all runs, and waits out outages.
-        threshold: the minimum score for a run to become a demo; by default one near the best, and with None any but 0.
-        Only with a number can a partly right run replace an example's label.
-        state: the program's initial state, as for `evaluate`. If it has demos, it counts as the option `base`.
-        labelled: the number of labeled examples a DSPy program sees while bootstrapping.
-        runs: the maximum number of scoring runs per node; the deadline may allow fewer.
-        on_progress: called with each progress update.
+        Args:
+            program: the name of a program that accepts a state.
+            train: examples or the path of a data file, as for `evaluate`.
+            k: the number of demos. "auto" chooses it too, from 0 to 64, and takes far fewer runs than a fixed one.
+            metric: the name of a built-in metric, or of one that the app declares.
+            weights: of quality, diversity and cost; None uses the shared variables.
+            deadline_s: the time limit; None allows all runs, and waits out outages.
+            threshold: the minimum score for a run to become a demo; by default one near the best, and with None any but
+                0. Only with a number can a partly right run replace an example's label.
+            state: the program's initial state, as for `evaluate`. If it has demos, it counts as the option `base`.
+            labelled: the number of labeled examples a DSPy program sees while bootstrapping.
+            runs: the maximum number of scoring runs per node; the deadline may allow fewer.
+            on_progress: called with each progress update.
+            **options: see `SelectOptions`.
+
+        Raises:
+            RemoteError: every run of the program failed.
+            MeshError: every run scored 0; or as in `evaluate`.
         """
         started = asyncio.get_running_loop().time()
         given: dict[str, Any] = {"k": k, "metric": metric, "weights": weights, "deadline_s": deadline_s}

@@ -80,7 +80,9 @@ QUEUE = 1024  # queued runs per role; overflow goes to another node
 class Ecosystems:
     """The API behind `node.ecosystems`.
 
-    environment: extra variables for worker processes. serve(name, handler): registers a call handler.
+    Args:
+        environment: extra variables for worker processes.
+        serve: registers a call handler, given its name and the function.
     """
 
     def __init__(
@@ -165,7 +167,7 @@ class Ecosystems:
         return found
 
     def describe(self) -> list[dict[str, Any]]:
-        """Return the status of each local role. skipped: how many of this node's calls skipped it."""
+        """Return the status of each local role, with the number of this node's calls that `skipped` it."""
         if self._app is None:
             return []
         return [{**one, "skipped": self._calls.skipped.get(one["role"], 0)} for one in self._hosting.describe()]
@@ -211,7 +213,8 @@ class Ecosystems:
     async def start(self, state: State, read: Callable[[], Mapping[str, Any]]) -> None:
         """Start the local roles in the background; calls wait for the roles they need.
 
-        read: returns the shared variables, which are pushed to roles now and on each change.
+        Args:
+            read: returns the shared variables, which are pushed to roles now and on each change.
         """
         if self._app is None:
             return
