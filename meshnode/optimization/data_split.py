@@ -61,6 +61,19 @@ class Inputs(NamedTuple):
         return self._replace(originals=near_copies(values))
 
 
+def _check_letter_case(taken: Sequence[str], fields: Sequence[str]) -> None:
+    """Raise InvalidInput for columns in another letter case: a run would match them, but a demo would lack them."""
+    renames = []
+    for name in taken:
+        column = other_case(name, {*fields} - {*taken})
+        if name not in fields and column is not None:
+            renames.append(f"{name}={column}")
+    if renames:
+        raise InvalidInput(
+            f"columns differ from the program's inputs in letter case; rename them: --map {','.join(renames)}"
+        )
+
+
 def find_inputs(examples: Sequence[Example], taken: Iterable[str] | None, base: Any) -> Inputs:
     """Identify examples by the fields that the program takes. base: any structure that holds its demos.
 
@@ -68,11 +81,7 @@ def find_inputs(examples: Sequence[Example], taken: Iterable[str] | None, base: 
     """
     fields = sorted({name for example in examples for name in example if isinstance(name, str)})
     taken = list(taken or ())
-    for name in taken:  # a run would match such a column, but a demo would lack the input
-        if name not in fields and (column := other_case(name, {*fields} - {*taken})):
-            raise InvalidInput(
-                f"the program takes {name!r}, but the examples have {column!r}; rename it: --map {name}={column}"
-            )
+    _check_letter_case(taken, fields)
     unlabeled = [name for name in fields if not is_label_name(name)]
     guessed = [name for name in unlabeled if not _BOOKKEEPING.fullmatch(name)]
     inputs = Inputs(sorted({*fields} & {*taken}) or guessed or unlabeled or fields)

@@ -12,8 +12,9 @@ from collections.abc import Callable, Collection, Mapping
 from typing import Any, TypeAlias
 
 from meshnode.core.run_warnings import warn
+from meshnode.core.text.suggestions import other_case
 from meshnode.core.user_types import stand_ins
-from meshnode.evaluation.metrics.fields import Fields, RecordFields, as_fields, case_tolerant_class
+from meshnode.evaluation.metrics.fields import ExampleFields, Fields, RecordFields, as_fields
 from meshnode.programs.metric_labels import Labels, labels_of
 from meshnode.programs.tasks.expected_forms import Forms, expected_forms
 from meshnode.programs.tasks.metric_views import Report, label_view, with_dict_access
@@ -78,10 +79,9 @@ def _real_example(values: MetricValues, labels: Labels) -> Any:
     else:
         fields.update({name: value for name, value in values.plain.items() if name not in values.own})
     kind: Any = type(values.typed)
-    if values.columns:
-        kind = case_tolerant_class(kind)
     names = {column: name for name, column in values.columns.items()}
-    example = kind({names.get(column, column): value for column, value in fields.items()})
+    # Even without such columns here, a selection or `--map` may have changed the letter case of the user's names.
+    example = kind(ExampleFields({names.get(column, column): value for column, value in fields.items()}))
     with contextlib.suppress(ValueError):  # the inputs of a stored row are unknown without a node
         return example.with_inputs(*(names.get(column, column) for column in values.typed.inputs()))
     return example
@@ -138,11 +138,17 @@ class ViewedRow:
     def _warn_of_skipped_columns(self) -> None:
         """Warn if `in` has missed a field in another letter case, and the metric has not read it either."""
         returned = self._values.returned
+        skipped: dict[str, str] = {}
+        for name in self._read_labels - self._values.plain.keys():
+            column = other_case(name, self._values.plain)
+            if column is not None and column not in self._read_labels:
+                skipped[name] = column
         for name, column in self._values.columns.items():
-            skips_label = name in self._read_labels and column not in self._read_labels
             skips_output = column in self._read_outputs and name not in self._read_outputs
-            if skips_label or (skips_output and _is_record(returned) and name in returned):
-                warn(f"in a metric, `in` does not match {column!r} to {name!r}, due to their letter case; {_ADVICE}")
+            if skips_output and _is_record(returned) and name in returned:
+                skipped[name] = column
+        for name, column in sorted(skipped.items()):
+            warn(f"in a metric, `in` does not match {column!r} to {name!r}, due to their letter case; {_ADVICE}")
 
     def _label(self, name: str, plain: Any, typed: Any) -> Any:
         report = self._label_uses[name].add

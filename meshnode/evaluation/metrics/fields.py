@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
-from functools import cache
+from collections.abc import Iterator, Mapping
 from typing import Any
 
 from meshnode.core.text.suggestions import other_case
@@ -100,20 +99,17 @@ class RecordFields(Fields):
         return RecordFields({**self, **changes}, self._record.copy(**changes), self._read)
 
 
-@cache
-def case_tolerant_class(kind: type) -> type:
-    """Return a subclass of `dspy.Example` that finds a field in any letter case, like `Fields`."""
+class ExampleFields(CaseTolerantDict):
+    """The fields for a real `dspy.Example`, which stores their `copy`, and so finds them in any letter case."""
 
-    def tolerant(method: Callable[..., Any]) -> Callable[..., Any]:
-        def find(example: Any, name: str, *arguments: Any, **options: Any) -> Any:
-            if not str(name).startswith("_") and name not in list(example):
-                name = other_case(name, example) or name
-            return method(example, name, *arguments, **options)
+    __slots__ = ()
 
-        return find
+    def __contains__(self, name: object) -> bool:
+        return super().__contains__(name) or other_case(name, self) is not None
 
-    methods = {name: tolerant(getattr(kind, name)) for name in ("__getattr__", "__getitem__", "__contains__", "get")}
-    return type(kind.__name__, (kind,), methods)
+    def copy(self) -> ExampleFields:
+        """Return a copy of the same class."""
+        return ExampleFields(self)
 
 
 def _attribute(fields: Mapping[Any, Any], name: str) -> Any:

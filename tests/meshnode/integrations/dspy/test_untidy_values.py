@@ -186,6 +186,13 @@ def test_a_metric_that_skips_a_column_in_another_letter_case_warns(metric, warns
     assert ("letter case" in " ".join(warnings)) == warns
 
 
+def test_a_metric_that_skips_a_column_which_a_selection_has_renamed_warns():
+    row = {"answer": "a"}
+    with RunWarnings().as_current() as warnings:
+        measure(resolve(lambda gold, _: "Answer" not in gold), row, returning("b", str)(row))
+    assert "letter case" in " ".join(warnings)
+
+
 def test_a_stored_model_that_no_output_names_warns():
     part = {"title": "bolt", "count": 3}
     with RunWarnings().as_current() as warnings:

@@ -15,6 +15,8 @@ for name, metric in STYLES.items():
 if "labels" in inspect.signature(app.metric).parameters:
     app.metric("is_typed", labels="typed")(is_typed)
     app.metric("is_written", labels="written")(is_written)
+    for labels in ("typed", "written"):
+        app.metric(f"has_title_case.{labels}", labels=labels)(lambda gold, _: gold.get("Mood") is not None)
     for name, metric in STYLES.items():
         app.metric(f"{name}.typed", labels="typed")(metric)
         app.metric(f"{name}.written", labels="written")(metric)

@@ -77,6 +77,13 @@ def test_a_column_may_differ_in_letter_case(mesh):
         assert result.score == 100
 
 
+@pytest.mark.parametrize("labels", ["typed", "written"])
+def test_a_selection_gives_the_metric_a_column_in_its_own_letter_case(labels, mesh):
+    rows = [{name.title(): value for name, value in row.items()} for row in ROWS]
+    chosen = mesh.demos.select("read", rows, metric=f"has_title_case.{labels}", k=1, runs=24)
+    assert chosen.scores == [1]
+
+
 def test_a_run_resumes_only_with_the_same_option(mesh):
     run = mesh.evaluate("read", ROWS, metric=is_typed, labels="typed", keep=True).run
     assert mesh.evaluate("read", ROWS, metric=is_typed, labels="typed", run=run).resumed == len(ROWS)
