@@ -69,36 +69,70 @@ def read_table(text: Text, *, has_table_extension: bool, header: bool = True) ->
 
 
 def _rows(dialect: _CsvDialect, lines: Iterable[str], name: str, width: int, number: int) -> Iterator[Row]:
-    """Yield the rows that are not blank, from line `number` on. Warns once if quotes seem to enclose whole rows."""
-    consumed: list[str] = []  # the lines of the current row
+    """Yield the rows that are not blank, from line `number` on. Warns once of stray quotes."""
+    after_gap = False
+    has_warned = False
+    for row_lines, parsed in _parsed(dialect, lines):
+        rows, warning = _resolve_quotes(dialect, row_lines, parsed, name=name, width=width, number=number)
+        if warning and not has_warned:
+            warn_of_data(warning)
+            has_warned = True
+        for row_number, cells in enumerate(rows, number):
+            is_blank = not any(cell.strip() for cell in cells)
+            if not is_blank:
+                yield Row(row_number, cells, after_gap)
+            after_gap = is_blank
+        number += len(row_lines)
+
+
+def _parsed(dialect: _CsvDialect, lines: Iterable[str]) -> Iterator[tuple[list[str], list[str] | csv.Error]]:
+    """Yield the lines of each row, with its cells or its error."""
+    consumed: list[str] = []
 
     def recorded() -> Iterator[str]:
         for line in lines:
             consumed.append(line)
             yield line
 
-    after_gap = has_warned = False
-    try:
-        for cells in dialect.rows(recorded()):
-            found = [(number, cells)]
-            if len(consumed) > 1 and _are_whole_rows(dialect, consumed, width):
-                outcome = "are read as one row; if they are rows, put each such cell in quotes and double its own"
-                if dialect.delimiter == "\t" and {line.count("\t") for line in consumed if line.strip()} == {width - 1}:
-                    found = [(at, line.rstrip("\r\n").split("\t")) for at, line in enumerate(consumed, number)]
-                    outcome = "are read as separate rows, with the quotes as text"
-                if not has_warned:
-                    where = f"{name}: two quotes enclose lines {number} to {number + len(consumed) - 1}"
-                    warn_of_data(f"{where}, which {outcome}")
-                    has_warned = True
-            for at, row in found:
-                is_blank = not any(cell.strip() for cell in row)
-                if not is_blank:
-                    yield Row(at, row, after_gap)
-                after_gap = is_blank
-            number += len(consumed)
-            consumed.clear()
-    except csv.Error as error:
-        raise InvalidInput(f"{name}, line {number}: {error}; escape a quote inside a cell by doubling it") from None
+    reader = dialect.rows(recorded())
+    while True:
+        parsed: list[str] | csv.Error
+        try:
+            parsed = next(reader)
+        except StopIteration:
+            return
+        except csv.Error as error:
+            parsed = error
+        yield consumed.copy(), parsed
+        consumed.clear()
+
+
+def _resolve_quotes(
+    dialect: _CsvDialect, lines: Sequence[str], parsed: list[str] | csv.Error, *, name: str, width: int, number: int
+) -> tuple[list[list[str]], str]:
+    """Return the rows in the lines of one parsed row, and a warning or "". Raises InvalidInput."""
+    if isinstance(parsed, csv.Error):
+        literal = _literal_rows(dialect, lines, width)
+        if literal is None:
+            problem = str(parsed).replace("\t", "\\t")
+            raise InvalidInput(f"{name}, line {number}: {problem}; escape a quote inside a cell by doubling it")
+        return literal, f"{name}, line {number}: a quote does not enclose its cell, so it is read as text"
+    if len(lines) == 1 or not _are_whole_rows(dialect, lines, width):
+        return [parsed], ""
+    where = f"{name}: two quotes enclose lines {number} to {number + len(lines) - 1}"
+    literal = _literal_rows(dialect, lines, width)
+    if literal is None:
+        advice = "if they are rows, put each such cell in quotes and double its own"
+        return [parsed], f"{where}, which are read as one row; {advice}"
+    return literal, f"{where}, which are read as separate rows, with the quotes as text"
+
+
+def _literal_rows(dialect: _CsvDialect, lines: Sequence[str], width: int) -> list[list[str]] | None:
+    """Split lines of TSV at every tab. Returns None for another dialect, or unless each line has `width` cells."""
+    tabs = {line.count("\t") for line in lines if line.strip()}
+    if dialect.delimiter != "\t" or tabs != {width - 1}:
+        return None
+    return [line.rstrip("\r\n").split("\t") for line in lines]
 
 
 def _are_whole_rows(dialect: _CsvDialect, lines: Sequence[str], width: int) -> bool:

@@ -168,3 +168,13 @@ def test_an_object_keyed_by_id_is_not_one_example(tmp_path, value, problem):
     else:
         with pytest.raises(InvalidInput, match=problem):
             read(tmp_path / "data.json")
+
+
+@pytest.mark.parametrize("text", ['"Keep in touch" she said', '"Never closed'])
+def test_a_late_quote_that_does_not_enclose_its_cell_is_text_in_tsv(tmp_path, text):
+    texts = [f"Sentence {n}." for n in range(300)]
+    texts[280] = text
+    (tmp_path / "data.tsv").write_text("label\ttext\n" + "".join(f"ham\t{one}\n" for one in texts))
+    examples, message = read(tmp_path / "data.tsv")
+    assert [example["text"] for example in examples] == texts
+    assert "line 282: a quote does not enclose its cell" in message
