@@ -340,11 +340,7 @@ def test_no_module_imports_a_test_module() -> None:
         for path in modules("tests", "benchmarks")
         for name in imported_test_modules(text_of(path))
     }
-    exceptions = {
-        ("tests/docs/test_pages.py", "test_app"),
-        ("tests/meshnode/cli/setup/test_advice.py", "test_commands"),
-    }
-    assert found - exceptions == set()
+    assert found == set()
 
 
 def test_rules_detect_violations(tmp_path: Path) -> None:

@@ -11,6 +11,7 @@ import pytest
 
 from meshnode.cli.commands import COMMANDS, cli
 from tests.docs import commands
+from tests.docs.command_parser import parse
 from tests.docs.pages import PAGES, Piece, blocks, code
 
 PROMPT = re.compile(r"^(host-\w+\$|[A-Z_]+=\S*)$")
@@ -44,28 +45,6 @@ def arguments(words: list[str]) -> list[str] | None:
         if word == "meshnode" and (position == 0 or COMMANDS.keys() & words[position + 1 : position + 2]):
             return [each for each in words[position + 1 :] if each not in NO_ARGUMENTS]
     return None
-
-
-def parse(argv: list[str]) -> None:
-    """Parse arguments with click, ignoring missing files. Raises UsageError."""
-    context, command = click.Context(cli, info_name="meshnode"), cli
-    while isinstance(command, click.Group) and argv and not argv[0].startswith("-"):
-        found = command.get_command(context, argv[0])
-        if found is None:
-            if command.invoke_without_command:
-                break
-            raise click.UsageError(f"there is no {context.command_path} {argv[0]}")
-        context = click.Context(found, info_name=argv[0], parent=context, **found.context_settings)
-        command, argv = found, argv[1:]
-    values, rest, _ = command.make_parser(context).parse_args(list(argv))
-    if rest:
-        raise click.UsageError(f"it does not take {rest}")
-    for option in command.get_params(context):
-        try:
-            option.handle_parse_result(context, values, [])
-        except click.BadParameter:
-            if not isinstance(option.type, click.Path | click.File):
-                raise
 
 
 def lines() -> Iterator[tuple[Piece, list[str]]]:

@@ -19,8 +19,8 @@ from meshnode.server.app import build
 from meshnode.server.routes.dashboard import _FILES
 from tests.docs import settings
 from tests.docs.pages import BENCHMARKS, PAGES, ROOT, Piece, blocks, code, links, sections
+from tests.meshnode.server.route_list import routes_of
 from tests.meshnode.server.standin import StandIn
-from tests.meshnode.server.test_app import routes_of
 
 LANGUAGES = {"sh", "python", "toml", "ini", "json", "nginx", "text"}
 SETTING = re.compile(r"MESHNODE_[A-Z][A-Z_]*[A-Z]")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import tomllib
 from collections.abc import Iterator
+from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
@@ -49,6 +50,15 @@ def test_every_table_column_has_a_header() -> None:
         if before.type == "th_open"
     )
     assert [f"{page.name}:{cell.map}" for page, cell in cells if not cell.content] == []
+
+
+def test_no_table_cell_is_a_paragraph() -> None:
+    long = []
+    for page in PAGES:
+        for before, cell in pairwise(tokens(page)):
+            if before.type == "td_open" and len("".join(one.content for one in cell.children).split()) > 40:
+                long.append(f"{page.name}: {cell.content[:40]}")
+    assert long == []
 
 
 def test_the_tutorial_shows_the_program_that_it_runs() -> None:

@@ -119,16 +119,11 @@ def finish_the_tour(shell: Shell) -> None:
         assert "not established" not in report
 
 
-def repeatable_lines(report: str) -> set[str]:
-    """Return a selection's lines without each size's tokens and cost, which depend on the runs that a node has seen."""
-    return {re.sub(r"^( +\d+ +[\d.]+ +\d+) +\d+ +[\d.]+", r"\1", line).rstrip() for line in report.splitlines()}
-
-
 def test_the_whole_readme_on_the_local_cluster(network: Site, installed: Path) -> None:
     shell = shell_on(network, "a", installed)
     output = shell(CLUSTER_UP) + take_the_tour(shell, None)
     assert "started 3 nodes; 3 are running." in output
-    assert repeatable_lines(SELECTED) - repeatable_lines(output) == {"…"}, output
+    assert set(SELECTED.splitlines()) - set(map(str.rstrip, output.splitlines())) == {"…"}, output
     assert "warning" not in output
     assert re.search(r"^validators +node-\d, node-\d, node-\d$", output, re.MULTILINE), output
     script = "import meshnode\nwith meshnode.connect() as mesh: print(mesh.variables.get('temperature'))"

@@ -16,7 +16,7 @@ from meshnode.core.host.saved_mesh import SavedMesh, mesh_directory
 from meshnode.models.middleware.failure_advice import with_failure_advice
 from meshnode.models.python_api import exception_for
 from meshnode.models.request_types import Answer, Call
-from tests.docs.test_commands import parse
+from tests.docs.command_parser import parse
 from tests.support.commands import ROOT
 
 #: Modules whose messages concern only `meshnode start`, since `up` always has a key, a data directory and its bind.
