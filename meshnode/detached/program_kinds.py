@@ -19,12 +19,11 @@ from msgspec.structs import replace
 from meshnode.core.run_warnings import warn
 from meshnode.core.serialization import pack, unpack
 from meshnode.core.text.json_text import to_json
-from meshnode.core.text.suggestions import did_you_mean
 from meshnode.detached import inputs
 from meshnode.detached.execution import Engine, Resumption, execute
 from meshnode.detached.placement import Placement
 from meshnode.detached.run_kind import PreparedSubmission, RunKind, Submission
-from meshnode.errors import InvalidInput, UnknownMethod, Unreachable
+from meshnode.errors import InvalidInput, Unreachable
 from meshnode.evaluation import request as evaluation
 from meshnode.evaluation.budget_check import warming_up
 from meshnode.evaluation.coordinator import Settings
@@ -33,7 +32,7 @@ from meshnode.evaluation.metrics.results import Metrics, as_list
 from meshnode.evaluation.options import DetachedEvaluateOptions
 from meshnode.evaluation.pinning import PINNED, Pins
 from meshnode.evaluation.results import EvaluationResult, Progress
-from meshnode.evaluation.scheduler.eligible_nodes import no_eligible_node_error, still_offers
+from meshnode.evaluation.scheduler.eligible_nodes import no_eligible_node_error, still_offers, unknown_program_error
 from meshnode.mesh import Mesh
 from meshnode.optimization import history
 from meshnode.optimization import request as optimization
@@ -251,8 +250,7 @@ async def _check_program(submission: Submission, metric: Metrics, state: bytes |
     members = mesh.members()
     offered = sorted({name for one in members for name in one.programs if still_offers(one, name, {})})
     if program not in offered:
-        hint = did_you_mean(program, offered, end=" ")
-        raise UnknownMethod(f"no node has the program {program!r}; {hint}they have: {', '.join(offered) or 'none'}")
+        raise unknown_program_error(program, offered)
     if not any(still_offers(one, program, tags) for one in members):
         raise no_eligible_node_error(members, program, tags)
     settings = Settings(

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 
 from meshnode.core.host.setup_advice import add_node, start_with
 from meshnode.core.text.suggestions import did_you_mean
@@ -69,6 +69,15 @@ def require_single_version(members: Iterable[Member], program: str) -> None:
         )
 
 
+def unknown_program_error(program: str, offered: Sequence[str], subject: str = "no node") -> UnknownMethod:
+    """Build the error for a program that is not among those that the nodes offer."""
+    hint = did_you_mean(program, offered, end=" ")
+    return UnknownMethod(
+        f"{subject} has the program {program!r}; {hint}they have: {', '.join(offered) or 'none'}; "
+        "deploy its app with `meshnode app push .` if the hosts accept apps, or start a node with --app"
+    )
+
+
 def no_eligible_node_error(others: Iterable[Member], program: str, tags: Mapping[str, str]) -> MeshError:
     """Build an error that explains why no member is eligible and how to fix it."""
     nodes = [member for member in others if member.state == "alive" and member.role == "node"]
@@ -77,9 +86,7 @@ def no_eligible_node_error(others: Iterable[Member], program: str, tags: Mapping
     able = [member for member in nodes if program in member.programs]
     if not able:
         offered = sorted({name for member in nodes for name in member.programs})
-        known = ", ".join(offered) or "no program at all"
-        hint = did_you_mean(program, offered, end=" ")
-        return UnknownMethod(f"no other node has the program {program!r}; {hint}they have: {known}")
+        return unknown_program_error(program, offered, "no other node")
     if not any(member.slots for member in able):
         names = ", ".join(sorted(member.name for member in able))
         return Unreachable(

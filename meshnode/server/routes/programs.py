@@ -12,10 +12,9 @@ from starlette.routing import Route
 
 from meshnode.core.fan_out import request_all
 from meshnode.core.run_warnings import RunWarnings
-from meshnode.core.text.suggestions import did_you_mean
-from meshnode.errors import InvalidInput, UnknownMethod
+from meshnode.errors import InvalidInput
 from meshnode.evaluation.budget_check import budget_gaps
-from meshnode.evaluation.scheduler.eligible_nodes import versions_of
+from meshnode.evaluation.scheduler.eligible_nodes import unknown_program_error, versions_of
 from meshnode.gateway.http.request_body import parse_body
 from meshnode.gateway.key_scope import may_call, programs_of
 from meshnode.server.access_rules import AccessRoute
@@ -149,8 +148,7 @@ async def _respond(
 def _require_offered(node: ServedNode, name: str) -> None:
     offered = node.programs.names()
     if name not in offered:
-        hint = did_you_mean(name, offered, end=" ")
-        raise UnknownMethod(f"no node has the program {name!r}; {hint}they have: {', '.join(offered) or 'none'}")
+        raise unknown_program_error(name, offered)
 
 
 def _timeout_s(request: Request) -> float | None:

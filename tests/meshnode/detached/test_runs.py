@@ -135,7 +135,7 @@ async def test_rejected_submissions_leave_nothing_behind(lab: Lab, monkeypatch: 
     monkeypatch.setattr(inputs, "CHUNK_BYTES", 200)
     monkeypatch.setattr(inputs, "MAX_INPUT_BYTES", 1 << 20)
     for arguments, error, message in [
-        ({"program": "ecko"}, UnknownMethod, "no node has the program 'ecko'"),
+        ({"program": "ecko"}, UnknownMethod, "no node has the program 'ecko'.*`meshnode app push"),
         ({"metric": "nope"}, UnknownMethod, "no metric 'nope'"),
         ({"metric": lambda *_: 1}, InvalidInput, "only in this process"),
         ({"examples": lab.folder / "missing.jsonl"}, InvalidInput, "missing.jsonl"),

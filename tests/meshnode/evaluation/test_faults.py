@@ -134,7 +134,7 @@ async def test_distributed_without_peers_says_so() -> None:
     with pytest.raises(Unreachable, match="no other node is alive"):
         await evaluate(as_mesh(MeshStandIn(here)), "qa", examples(1), distributed=True)
     mesh, _ = mesh_of(2, double)
-    with pytest.raises(UnknownMethod, match="no other node has the program 'qb'; they have: qa"):
+    with pytest.raises(UnknownMethod, match=r"no other node has the program 'qb'; they have: qa; .*app push .*--app"):
         await evaluate(as_mesh(mesh), "qb", examples(1), distributed=True)
     with pytest.raises(UnknownMethod, match=r"^client has no program 'qa'"):
         await evaluate(as_mesh(MeshStandIn(client())), "qa", examples(1))

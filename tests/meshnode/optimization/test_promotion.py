@@ -139,6 +139,7 @@ async def test_calls_over_http(nodes):
         assert found["prediction"] == {"answer": "one", "user": "alice", "half": 0.5}
         assert (found["version"], found["node"]) == (1, "a")
         assert (await http.post("/programs/qa", json={}, headers=limited)).status_code == 403
+        assert "`meshnode app push .`" in (await http.post("/programs/spam/promote", json={"state": {}})).text
         for path, body, status in [
             ("/programs/qa", b"[]", 400),
             ("/programs/qa", b"", 400),
