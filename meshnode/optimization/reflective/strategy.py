@@ -11,6 +11,8 @@ import random
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Protocol
 
+from meshnode.core.run_warnings import warn_of_outcome
+from meshnode.core.text.counts import counted
 from meshnode.errors import InvalidInput
 from meshnode.evaluation.results import Row
 from meshnode.optimization import mutation
@@ -92,6 +94,8 @@ class Gepa:
         self._has_started = False
         self._trials: list[Trial] = []
         self._searched_models: set[str | None] = set()
+        self._reflections = 0
+        self._has_child = False
         # The current search:
         self._thread: GepaThread | None = None
         self._pool: list[Trial] = []  # its validated candidates, in GEPA's order
@@ -144,8 +148,14 @@ class Gepa:
                 return starts
         while thread := self._thread or await self._begin_search(self._side_runs):
             if (child := await self._next_child(thread, self._side_runs)) is not None:
+                self._has_child = True
                 return [child]
             self.close()
+        if self._reflections and not self._has_child:
+            warn_of_outcome(
+                f"after {counted(self._reflections, 'reflection')}, no proposed instructions had improved on their "
+                "minibatch, so none became a trial; try another reflection model, or more feedback from the metric"
+            )
         return []
 
     def _starts(self) -> list[Candidate]:
@@ -212,6 +222,7 @@ class Gepa:
                 state, parent = self._state_of(request.texts), self._pool[request.parent].number
                 return Candidate(state, (parent,), "reflected", original_instructions=self._instructions(self._first))
             if isinstance(request, Reflect):
+                self._reflections += len(request.reflections)
                 thread.respond(await side_runs.reflect(request.reflections, self.reflection_model, self._fields))
             else:
                 batches = [(self._state_of(texts), examples) for texts, examples in request.batches]

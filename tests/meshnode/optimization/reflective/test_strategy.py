@@ -53,6 +53,7 @@ def test_it_writes_instructions_from_feedback(optimize, model):
     assert result.state == {"instructions": " ".join(f"word{n} means sense{n}." for n in range(4))}
     assert [trial.candidate.parents for trial in result.trials[:2]] == [(), (0,)]
     assert model.requests["big"] == len(model.reflections) > len(result.trials) - 1  # not every child is validated
+    assert not any("minibatch" in one for one in result.warnings)
     assert result.evaluated == model.requests["small"]
     assert result.spent.usd == pytest.approx(model.requests["small"] / 1000 + model.requests["big"] / 100)
 
@@ -78,6 +79,7 @@ def test_with_a_target_it_goes_on_to_the_cheaper_model(optimize):
 def test_without_feedback_it_shows_the_expected_outputs_and_gives_up(optimize, model):
     result = optimize(metric="exact", options={"width": 1, "patience": 2})
     assert (len(result.trials), len(model.reflections), result.complete) == (1, 2, True)
+    assert any(one.startswith("after 2 reflections, no proposed instructions had improved") for one in result.warnings)
     assert "## Expected Outputs of the Program\n### answer\nsense" in model.reflections[0]
 
 
