@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import re
 import sys
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
@@ -160,7 +160,7 @@ def selection_score_pairs(found: Mapping[str, Any], demos: int | None, search: f
     return pairs | ({} if search is None else {"search score": f"{search:.2f}, which is optimistic"})
 
 
-def print_sizes(sizes: Iterable[Mapping[str, Any]], chosen: int | None) -> None:
+def print_sizes(sizes: Sequence[Mapping[str, Any]], chosen: int | None) -> None:
     """Print each `TriedSize`, given as its JSON, and mark the one with so many demos."""
     rows = [
         (
@@ -177,6 +177,10 @@ def print_sizes(sizes: Iterable[Mapping[str, Any]], chosen: int | None) -> None:
         print_gap()
         columns = ("#demos", "#search score", "#examples", "#prompt tokens", "#USD per 1,000 calls", "")
         print_table(columns, rows, title="sizes tried; the chosen one's search score is optimistic")
+    if any(one["prompt_tokens"] is None for one in sizes):
+        print_line("- is unknown: the runs came from a cache, failed, or reported no tokens")
+    elif any(one["usd_per_1000"] is None for one in sizes):
+        print_line("- is unknown: the model has no known price")
 
 
 def describe_tolerance(found: Mapping[str, Any]) -> str:

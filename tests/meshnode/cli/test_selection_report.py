@@ -46,6 +46,7 @@ def test_the_held_out_score_leads_and_the_sizes_and_the_first_demos_follow(tmp_p
         "sizes tried; the chosen one's search score is optimistic",
         "demos search score examples prompt tokens USD per 1,000 calls",
         *ROWS,
+        "- is unknown: the runs came from a cache, failed, or reported no tokens",
         "by steps demo",
         *(f'a 0 {{"question": "case {number}"}}' for number in range(3)),
         f"and 13 more demos; see {where}",
@@ -102,6 +103,11 @@ def test_the_tolerance_is_exact_also_for_an_earlier_release(nodes, kind, tolerat
 def test_a_size_shows_its_failed_examples(capsys):
     print_sizes([{**SIZES[0], "failed": 16}], None)
     assert "16 failed" in capsys.readouterr().out
+
+
+def test_a_size_without_a_price_says_so(capsys):
+    print_sizes([{**SIZES[0], "usd_per_1000": None}], None)
+    assert "the model has no known price" in capsys.readouterr().out
 
 
 def test_a_file_holds_the_sizes_and_the_held_out_score(tmp_path):
