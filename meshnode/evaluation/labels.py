@@ -6,6 +6,7 @@ import re
 from collections.abc import Collection, Iterable, Mapping
 from typing import Any
 
+from meshnode.core.text.suggestions import other_case
 from meshnode.evaluation.results import Row
 
 SAMPLE_ROWS = 20  # enough for `label_fields`
@@ -24,17 +25,24 @@ def is_label_name(name: str) -> bool:
 def label_fields(rows: Iterable[Row], predicted: Collection[str] = ()) -> set[str]:
     """Return the fields of the examples that hold expected outputs, judging by a sample of a run's rows.
 
-    The first rule that leaves both inputs and labels applies: the fields that the program also returns; those with a
-    usual name, such as "gold_label"; those whose value the program returned in a row that scored.
+    The first rule that leaves both inputs and labels applies: the fields that the program also returns, in any letter
+    case; those with a usual name, such as "gold_label"; those whose value the program returned in a row that scored.
     predicted: output fields known from other rows.
     """
     rows = [row for row in rows if isinstance(row.example, Mapping)]
     fields = {name for row in rows for name in row.example}
     returned = {*predicted, *(name for row in rows if isinstance(row.prediction, Mapping) for name in row.prediction)}
-    shared = fields & returned
+    shared = fields & {_spelling_in(fields, name) for name in returned}
     named = {name for name in fields if is_label_name(str(name))}
     matched = {name for row in rows if row.score > 0 for name in _matched_fields(row)}
     return next((labels for labels in (shared, named, matched) if labels and labels != fields), shared)
+
+
+def _spelling_in(names: Collection[str], name: str) -> str:
+    """Return the one of `names` that differs from a missing name only in letter case, or else the name itself."""
+    if name in names:
+        return name
+    return other_case(name, names) or name
 
 
 def _matched_fields(row: Row) -> list[str]:
@@ -58,4 +66,5 @@ def split(example: Any, prediction: Any, labels: Collection[str]) -> tuple[Any, 
         return inputs, expected, prediction
     if inputs and example.keys() <= prediction.keys():  # the program returned its example, with additions
         prediction = {name: value for name, value in prediction.items() if name not in example} or prediction
-    return inputs, expected, {name: prediction[name] for name in expected if name in prediction} or prediction
+    compared = [_spelling_in(prediction, name) for name in expected]
+    return inputs, expected, {name: prediction[name] for name in compared if name in prediction} or prediction

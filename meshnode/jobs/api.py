@@ -70,7 +70,7 @@ from meshnode.jobs.terms import prices_part
 from meshnode.jobs.workspace import JOB_VARIABLE, remove_leftovers
 from meshnode.mesh import Mesh
 from meshnode.models.limits.run_budget import within_budget
-from meshnode.runs.titles import job_title
+from meshnode.runs.titles import job_title, shown_kind
 from meshnode.shipping.project import project_chunks
 from meshnode.shipping.sealing import UNSEALED_WARNING, Sealer, has_settings, older_hosts
 from meshnode.storage.copies import Delta, Part, fence_of
@@ -517,7 +517,8 @@ async def find_in_store(store: LocalStore, name: str) -> JobReader:
     """Return a job in this machine's run store, by id or name. Raises InvalidInput."""
     run = await store.call(lambda copies: resolve_run(copies, name))
     if run.kind != KIND:
-        raise InvalidInput(f"run {run.run_id} is an {run.kind}, not a job; see `meshnode runs show {run.run_id}`")
+        kind = shown_kind(run.kind)
+        raise InvalidInput(f"run {run.run_id} is an {kind}, not a job; see `meshnode runs show {run.run_id}`")
     return JobReader.in_store(store, run.run_id)
 
 

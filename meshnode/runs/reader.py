@@ -28,7 +28,7 @@ from meshnode.programs.metric_labels import Labels
 from meshnode.recovery import Reason
 from meshnode.runs.rescoring import Score, rescore, score_here
 from meshnode.runs.score_history import ScoreHistory
-from meshnode.runs.titles import shown_program
+from meshnode.runs.titles import shown_kind, shown_program
 from meshnode.storage import default_url, open_runs
 from meshnode.storage.remote import RemoteRuns, http_query
 from meshnode.storage.run_liveness import run_status
@@ -411,7 +411,9 @@ class StoredRun:
 
     def __repr__(self) -> str:
         score = f", score {self.score:.2f}" if self.is_scored else ""
-        return f"<run {self.run_id}: {self.run.kind} of {title_of(self.run)}, {run_status(self.run)}{score}>"
+        return (
+            f"<run {self.run_id}: {shown_kind(self.run.kind)} of {title_of(self.run)}, {run_status(self.run)}{score}>"
+        )
 
     def _repr_html_(self) -> str:
         return html_table(repr(self)[1:-1], self.rows(worst=10))

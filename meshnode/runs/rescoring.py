@@ -28,6 +28,7 @@ from meshnode.evaluation.stored_row import packed_values, to_row, with_scores
 from meshnode.programs.adapters import default_adapter
 from meshnode.programs.metric_labels import Labels, labels_of
 from meshnode.programs.tasks.result import TaskError
+from meshnode.runs.titles import shown_kind
 from meshnode.storage.pruning import AUTOSAVED
 from meshnode.storage.runs import NAME, PAGE_BYTES, PAGE_ROWS, Finished, Run, Runs
 
@@ -88,7 +89,9 @@ def rescore(
     A failure leaves no run, except that BudgetUsedUp leaves a stopped one with the scores that were paid for.
     """
     if source.kind != KIND:
-        raise InvalidInput(f"run {source.run_id} is of kind {source.kind!r}; only evaluations can be rescored")
+        raise InvalidInput(
+            f"run {source.run_id} is of kind {shown_kind(source.kind)!r}; only evaluations can be rescored"
+        )
     dropped = (METRICS, LABELS, NAME, AUTOSAVED, "detached")
     settings = {key: value for key, value in source.settings.items() if key not in dropped}
     settings |= {**metric_settings(metrics), "rescored_from": source.run_id}

@@ -1,4 +1,4 @@
-"""A job's title: its command without secrets, which is stored and shown as the run's program."""
+"""How a run's kind and program are shown. A job's program is its title: its command without secrets."""
 
 from __future__ import annotations
 
@@ -20,6 +20,11 @@ def job_title(command: Sequence[str], secrets: Iterable[str] = ()) -> str:
     if len(line) > MAX_TITLE_CHARACTERS:
         return f"{line[: MAX_TITLE_CHARACTERS - 1]}…"
     return line
+
+
+def shown_kind(kind: str) -> str:
+    """Return a run's kind for display. Stores and JSON keep the spelling of earlier releases."""
+    return "optimization" if kind == "optimisation" else kind
 
 
 def shown_program(kind: str, program: str) -> str:

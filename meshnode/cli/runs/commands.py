@@ -67,6 +67,7 @@ for _command in (*run_control.COMMANDS, rescore):
 def list_runs(limit: int, url: str | None, node: MeshConnection, as_json: bool) -> None:
     """List runs, the newest first."""
     from meshnode.runs import title_of
+    from meshnode.runs.titles import shown_kind
     from meshnode.storage.run_liveness import resume_hint, run_status
 
     found = newest_runs(limit, url, node)
@@ -76,7 +77,8 @@ def list_runs(limit: int, url: str | None, node: MeshConnection, as_json: bool) 
         columns = ("run", "kind", "program", "state", "#score", "began")
         labels = [name for name in ("name", "model") if any(name in run.settings for run in found)]
         rows = (
-            (run.run_id, run.kind, title_of(run), run_status(run), _score(run), _when(run.created)) for run in found
+            (run.run_id, shown_kind(run.kind), title_of(run), run_status(run), _score(run), _when(run.created))
+            for run in found
         )
         print_table(
             (*columns, *labels),
@@ -135,6 +137,7 @@ def show(
                 predicted=() if as_json else stored.predicted(),
                 none=none,
                 scored=stored.is_scored,
+                whole_errors=failed,
             )
             return
         found = stored.run
@@ -302,6 +305,7 @@ def _print(
 ) -> None:
     from meshnode.cli.runs.overview import overview_pairs
     from meshnode.runs import title_of
+    from meshnode.runs.titles import shown_kind
     from meshnode.storage.run_liveness import run_status
 
     summary = run.summary or {}
@@ -309,7 +313,7 @@ def _print(
         {
             **summary.get("report", {}),
             "run": run.run_id,
-            "kind": run.kind,
+            "kind": shown_kind(run.kind),
             "program": title_of(run),
             "state": run_status(run),
             "began": _when(run.created),

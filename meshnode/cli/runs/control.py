@@ -141,7 +141,9 @@ def wait(
         return
     is_evaluation = found["kind"] == "evaluation"
     if (out if is_evaluation else junit) is not None:
-        problem = f"does not apply to this {found['kind']}; `meshnode runs export` writes the rows"
+        from meshnode.runs.titles import shown_kind
+
+        problem = f"does not apply to this {shown_kind(found['kind'])}; `meshnode runs export` writes the rows"
         raise click.BadParameter(problem, param_hint="--out" if is_evaluation else "--junit")
     check_outputs({"--out": out, "--junit": junit}, [])
     if found["kind"] == "selection":

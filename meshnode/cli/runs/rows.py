@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping
+import hashlib
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from itertools import chain, islice
 from typing import TYPE_CHECKING, Any
 
@@ -15,9 +16,12 @@ from meshnode.evaluation.conditions import RETRY_HINT
 from meshnode.evaluation.table_export import error_line, line_of, plain
 
 if TYPE_CHECKING:
-    from meshnode.evaluation.comparison import Comparison
+    from meshnode.evaluation.comparison import Comparison, Pair
     from meshnode.evaluation.results import Row
     from meshnode.runs import StoredRun
+
+ERROR_CELL = 2 * CELL  # an error begins with its type and its source
+_OPTIONAL_COLUMNS = ("expected", "feedback", "node")  # streamed rows do not name their node
 
 
 def print_rows(
@@ -27,10 +31,12 @@ def print_rows(
     predicted: Collection[str] = (),
     none: str = "there are no rows",
     scored: bool = True,
+    whole_errors: bool = False,
 ) -> None:
     """Print rows as a table, or stream them as one JSON array.
 
     predicted: see `label_fields`. none: the message for an empty result. scored: whether the rows have scores.
+    whole_errors: do not shorten errors.
     """
     from meshnode.evaluation.labels import SAMPLE_ROWS, label_fields, split
 
@@ -43,18 +49,33 @@ def print_rows(
     labels = label_fields(sample, predicted)
     for row in chain(sample, rows):
         inputs, wanted, came = split(row.example, row.prediction, labels)
-        output = error_line(row) or line_of(came, CELL)
+        error = error_line(row) if whole_errors else line_of(error_line(row), ERROR_CELL)
+        output = error or line_of(came, CELL)
         score = f"{row.score:g}" if scored else None
         marker = "[truncated]" if row.truncated else ""
         notes = line_of(" ".join(filter(None, (marker, row.feedback))), CELL)
-        table.append((row.index, score, line_of(inputs, CELL), line_of(wanted, CELL), output, notes, row.node))
+        table.append((row.index, score, _input_cell(row, inputs), line_of(wanted, CELL), output, notes, row.node))
     if not table:
         print_status(none)
         return
-    columns = ("#row", "#score", "input", "expected", "output", "feedback", "node")
-    # Streamed rows do not name their node.
-    shown = [at for at, name in enumerate(columns) if name not in ("feedback", "node") or any(row[at] for row in table)]
+    _print_filled_columns(("#row", "#score", "input", "expected", "output", "feedback", "node"), table)
+
+
+def _print_filled_columns(columns: Sequence[str], table: Sequence[Sequence[object]]) -> None:
+    """Print a table without its optional columns that are empty."""
+    shown = [at for at, name in enumerate(columns) if name not in _OPTIONAL_COLUMNS or any(row[at] for row in table)]
     print_table([columns[at] for at in shown], ([row[at] for at in shown] for row in table))
+
+
+def _input_cell(row: Row, inputs: Any) -> str:
+    """Return a row's inputs as a table cell, starting with the fields that its recorded steps have read."""
+    from meshnode.evaluation.metrics.step_feedback import values_of
+
+    if row.account is not None and isinstance(inputs, Mapping):
+        given = [values_of(step.inputs) for step in row.account.steps]
+        read = {name.casefold() for one in given if isinstance(one, Mapping) for name in one}
+        inputs = dict(sorted(inputs.items(), key=lambda field: str(field[0]).casefold() not in read))
+    return line_of(inputs, CELL)
 
 
 def print_requests(rows: Iterable[Row], none: str) -> None:
@@ -117,25 +138,49 @@ def print_comparison(before: StoredRun, after: StoredRun, most: int) -> None:
             f"left out {counted(found.infrastructure_failed, 'example')} with infrastructure failures; {RETRY_HINT}"
         )
     if shown := found.changed[:most]:
-        old = {row.index: row for row in before.rows(indexes=[pair.first for pair in shown])}
-        new = {row.index: row for row in after.rows(indexes=[pair.second for pair in shown])}
-        print_table(
-            ("#row", "#before", "#after", "input", "before", "after"),
-            (
-                (
-                    pair.first,
-                    f"{pair.before:g}",
-                    f"{pair.after:g}",
-                    line_of(old[pair.first].example, CELL),
-                    output_cell(old[pair.first]),
-                    output_cell(new[pair.second]),
-                )
-                for pair in shown
-            ),
-        )
-    if lines := before.diff(after):
-        for line in ("program differences:", *lines[2:]):
+        _print_changed_rows(before, after, shown)
+    _print_program_differences(before, after)
+
+
+def _print_changed_rows(before: StoredRun, after: StoredRun, pairs: Sequence[Pair]) -> None:
+    from meshnode.evaluation.labels import label_fields, split
+
+    old = {row.index: row for row in before.rows(indexes=[pair.first for pair in pairs])}
+    new = {row.index: row for row in after.rows(indexes=[pair.second for pair in pairs])}
+    labels = label_fields([*old.values(), *new.values()])
+
+    def output_cell(row: Row) -> str:
+        _, _, outputs = split(row.example, row.prediction, labels)
+        return line_of(error_line(row) or outputs, CELL)
+
+    table = []
+    for pair in pairs:
+        first = old[pair.first]
+        inputs, expected, _ = split(first.example, first.prediction, labels)
+        cells = _input_cell(first, inputs), line_of(expected, CELL), output_cell(first), output_cell(new[pair.second])
+        table.append((pair.first, f"{pair.before:g}", f"{pair.after:g}", *cells))
+    _print_filled_columns(("#row", "#before", "#after", "input", "expected", "before", "after"), table)
+
+
+def _print_program_differences(before: StoredRun, after: StoredRun) -> None:
+    from meshnode.evaluation.comparison import diff_of
+
+    if lines := diff_of(_with_demos_counted(before.state), _with_demos_counted(after.state)):
+        hint = "" if lines == before.diff(after) else " (--json lists the demos)"
+        for line in (f"program differences{hint}:", *lines[2:]):
             print_line(line)
+
+
+def _with_demos_counted(state: Any, *, holds_demos: bool = False) -> Any:
+    """Replace each list of demos in a state by its length and a digest. It can take hundreds of lines."""
+    if isinstance(state, Mapping):
+        return {
+            name: _with_demos_counted(value, holds_demos=holds_demos or name == "demos")
+            for name, value in state.items()
+        }
+    if holds_demos and isinstance(state, list) and any(isinstance(one, Mapping) for one in state):
+        return f"{counted(len(state), 'demo')} (digest {hashlib.sha256(to_json(state)).hexdigest()[:8]})"
+    return state
 
 
 def verdict(found: Comparison) -> str:
@@ -150,11 +195,6 @@ def verdict(found: Comparison) -> str:
     if not found.beyond_chance:
         return "no more than chance on these examples"
     return "better" if found.difference > 0 else "worse"
-
-
-def output_cell(row: Row) -> str:
-    """Return a row's output or error as a table cell."""
-    return (error_line(row) or line_of(row.prediction, CELL))[:CELL]
 
 
 def format_failed(result: Mapping[str, Any]) -> str:

@@ -14,6 +14,7 @@ def row(example, prediction, score=0.0):
     ("example", "prediction", "label", "output"),
     [
         ({"text": "t", "team": "a"}, {"reasoning": "r", "team": "b"}, "team", {"team": "b"}),
+        ({"text": "t", "Team": "a"}, {"reasoning": "r", "team": "b"}, "Team", {"team": "b"}),
         ({"text": "t", "gold_label": "a"}, {"team": "b"}, "gold_label", {"team": "b"}),
         ({"text": "t", "Expected": "a"}, "b", "Expected", "b"),
         ({"text": "t", "answer": "a"}, {"response": "b"}, "answer", {"response": "b"}),
