@@ -19,6 +19,7 @@ class Predictor(msgspec.Struct, frozen=True, omit_defaults=True):
 
     model: its name; empty if unknown. prompt_characters: the length of its instructions and field descriptions.
     has_types: a field has another type than text. choices: the values of each output that allows only some, as text.
+    floats: the outputs that are declared as `float`.
     """
 
     name: str
@@ -28,6 +29,7 @@ class Predictor(msgspec.Struct, frozen=True, omit_defaults=True):
     prompt_characters: int
     has_types: bool = False
     choices: dict[str, list[str]] = {}
+    floats: list[str] = []
 
 
 class ProgramAdapter(Protocol):

@@ -278,7 +278,7 @@ async def prepare(
             warn(f"the budget cannot cover {gap}")
     if request.run is None:
         labels = await asyncio.to_thread(DemoLabels, examples, roles)
-        warn(uncovered_labels(labels, request.k), *labels.warnings())
+        warn(uncovered_labels(labels, request.k, described.predictors or ()), *labels.warnings())
         warn(missing_outputs(described.predictors or (), {name for one in examples for name in one}))
         warn_of_earlier_rules(version)
     details = {NAME: request.name, INPUTS: list(inputs.names), COLUMNS: columns or None, VERSION: version}

@@ -194,6 +194,16 @@ def test_more_labels_than_the_longest_list_are_reported():
     assert "at least 36 of them get no demo; to cover" in uncovered_labels(labels_of(labeled(400, 100)), "auto")
 
 
+def test_the_values_of_a_float_output_are_not_reported_as_labels():
+    labels = labels_of([{"text": f"note {number}", "answer": number % 5 / 2} for number in range(10)])
+    demos = [{"answer": 0.5}]
+    assert uncovered_labels(labels, 2)
+    assert untested_labels(labels, demos)
+    predictors = [Predictor("self", ["text"], ["answer"], "", 0, floats=["answer"])]
+    assert uncovered_labels(labels, 2, predictors) == ""
+    assert untested_labels(labels, demos, predictors) == ""
+
+
 @pytest.mark.parametrize(("labels", "k"), [(16, 16), (16, "auto"), (100, 8)])
 def test_covered_labels_and_free_answers_are_not_reported(labels, k):
     assert uncovered_labels(labels_of(labeled(160, labels)), k) == ""
