@@ -40,6 +40,11 @@ def choices_of(signature: Any) -> dict[str, list[str]]:
     return {name: values for name, values in found.items() if values}
 
 
+def floats_of(signature: Any) -> list[str]:
+    """Return the outputs that are declared as `float`, also as an optional one."""
+    return [name for name, field in signature.output_fields.items() if field.annotation in (float, float | None)]
+
+
 def _choices(kind: Any) -> list[str]:
     if get_origin(kind) is Literal:
         return list(map(str, get_args(kind)))

@@ -33,7 +33,7 @@ from meshnode.evaluation.metrics.results import measure
 from meshnode.evaluation.results import Spent
 from meshnode.evaluation.scheduler.messages import RunTask, TaskError, TaskReply
 from meshnode.integrations.dspy.demos import demos_of, hide_example, steps_of
-from meshnode.integrations.dspy.label_types import choices_of
+from meshnode.integrations.dspy.label_types import choices_of, floats_of
 from meshnode.integrations.dspy.nearest import WithNearestDemos
 from meshnode.integrations.dspy.recording import MetricsUsageTracker
 from meshnode.integrations.dspy.search_arguments import ScriptTeacher
@@ -362,7 +362,9 @@ def _ready(module: Any, settings: Mapping[str, Any], *, uses_cache: bool) -> tup
 
 
 def _described(name: str, signature: Any) -> Predictor:
-    return Predictor(name, [*signature.input_fields], [*signature.output_fields], "", 0, choices=choices_of(signature))
+    inputs = [*signature.input_fields]
+    outputs = [*signature.output_fields]
+    return Predictor(name, inputs, outputs, "", 0, choices=choices_of(signature), floats=floats_of(signature))
 
 
 def _state_of(state: bytes | None, model: str) -> dict[str, Any]:

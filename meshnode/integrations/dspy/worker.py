@@ -27,7 +27,7 @@ from meshnode.integrations.dspy import demos, internals, program_attributes, sta
 from meshnode.integrations.dspy.cache_setup import share_in_worker
 from meshnode.integrations.dspy.callback_events import EventRecorder
 from meshnode.integrations.dspy.codec import NotSerializable, decode
-from meshnode.integrations.dspy.label_types import choices_of
+from meshnode.integrations.dspy.label_types import choices_of, floats_of
 from meshnode.integrations.dspy.lm_serialization import (
     SAVED_NAME,
     as_models,
@@ -197,6 +197,7 @@ class ServedProgram:
                 len(one.signature.instructions) + len(dspy.ChatAdapter().format_field_description(one.signature)),
                 any(field.annotation not in (str, dspy.Reasoning) for field in one.signature.fields.values()),
                 choices_of(one.signature),
+                floats_of(one.signature),
             )
             for name, one in named_predictors(self._module).items()
         ]

@@ -112,6 +112,14 @@ def test_a_plain_program_has_the_label_that_its_metric_names_and_keeps_all_colum
     assert (fields.outputs, fields.as_demo(rows[0])) == (["account"], rows[0])
 
 
+def test_float_outputs_are_known_by_their_type():
+    import dspy
+
+    from meshnode.integrations.dspy.label_types import floats_of
+
+    assert floats_of(dspy.Signature("fare: float -> survived: bool, age: float")) == ["age"]
+
+
 def test_the_choices_of_an_output_come_from_its_type():
     import dspy
 
