@@ -15,6 +15,9 @@ function runStatusOf(run) {
   return status === "done" && hasOnlyFailures ? ALL_FAILED : status;
 }
 
+// Stores and JSON keep the spelling of earlier releases.
+const shownKind = (run) => (run.kind === "optimisation" ? "optimization" : run.kind);
+
 const runTitle = (run, href) => [make("a", { href }, run.program), make("span", { class: "soft" }, [run.name, run.model].filter(Boolean).map((label) => ` · ${label}`).join(""))];
 
 // Format the spend of a listed run: as stored with it, or else as the mesh has recorded it.

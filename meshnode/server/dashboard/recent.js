@@ -40,7 +40,7 @@ function drawRecentRuns(running) {
   const runs = (state.runs ?? []).filter((run) => !running.has(run.run_id)).slice(0, RECENT_RUNS);
   $("recent").hidden = !runs.length;
   sync($("recent-rows"), runs, (run) => run.run_id,
-    (run) => make("tr", {}, make("td", { class: "name title" }, ...runTitle(run, addressOfRun(run))), make("td", { class: "soft optional" }, run.kind), make("td", { class: "nowrap" }, make("span", { class: "dot", "aria-hidden": "true" }), make("span")), ...["n value", "n", "n soft optional", "soft optional"].map((name) => make("td", { class: name }))),
+    (run) => make("tr", {}, make("td", { class: "name title" }, ...runTitle(run, addressOfRun(run))), make("td", { class: "soft optional" }, shownKind(run)), make("td", { class: "nowrap" }, make("span", { class: "dot", "aria-hidden": "true" }), make("span")), ...["n value", "n", "n soft optional", "soft optional"].map((name) => make("td", { class: name }))),
     (row, run) => {
       const [title, , status, score, spent, started, by] = row.children;
       set(title.firstChild, "href", addressOfRun(run));

@@ -70,7 +70,7 @@ async function showList() {
   const urlOf = (one) => addressOf(one.run_id, nodes.size > 1 ? one.node : "");
   drawList = () => {
     const wanted = $("find-run").value.trim().toLowerCase();
-    const shown = runs.filter((one) => !wanted || [one.program, one.kind, runStatusOf(one), one.by, one.metric, one.run_id, one.node_name, one.name, one.model].join(" ").toLowerCase().includes(wanted));
+    const shown = runs.filter((one) => !wanted || [one.program, shownKind(one), runStatusOf(one), one.by, one.metric, one.run_id, one.node_name, one.name, one.model].join(" ").toLowerCase().includes(wanted));
     sync($("run-rows"), shown, (one) => one.run_id, (one) => {
       const box = make("input", { type: "checkbox", "aria-label": `Compare ${one.run_id}`, disabled: one.kind === "job" });
       box.addEventListener("change", () => {
@@ -88,7 +88,7 @@ async function showList() {
       setText(examples, one.examples === null ? "–" : formatNumber(one.examples));
       setText(spent, runSpend(one));
       set(status, "data-state", RUN_STATES[runStatusOf(one)]);
-      setText(status.lastChild, [one.kind !== "evaluation" && one.kind, runStatusOf(one), one.mixed && "mixed"].filter(Boolean).join(", "));
+      setText(status.lastChild, [one.kind !== "evaluation" && shownKind(one), runStatusOf(one), one.mixed && "mixed"].filter(Boolean).join(", "));
       setText(metric, one.metric ?? "");
       setText(begun, ago(one.created * 1000));
       setText(by, one.by ?? "");

@@ -196,7 +196,7 @@ def test_runs_and_charts_are_legible_on_a_phone(address, page, complaints):
         assert box["x"] >= 0
         assert box["x"] + box["width"] <= 390
     assert page.evaluate("document.documentElement.scrollWidth") == 390
-    optimization = page.locator("#run-rows tr", has_text="optimisation").get_by_role("link").get_attribute("href")
+    optimization = page.locator("#run-rows tr", has_text="optimization").get_by_role("link").get_attribute("href")
     for path, chart in (("/runs/first/beside/second", "#versus-chart"), (optimization, "#course-chart")):
         page.goto(f"{address}{path}")
         texts = page.locator(f"{chart} text")
@@ -239,7 +239,7 @@ def test_an_optimization_shows_its_trials_and_each_ones_state(address, page, com
     from playwright.sync_api import expect
 
     page.goto(f"{address}/runs")
-    page.locator("tr", has_text="optimisation").get_by_role("link").click()
+    page.locator("tr", has_text="optimization").get_by_role("link").click()
     expect(page.locator("#trial-rows tr")).to_have_count(4)
     expect(rows(page)).to_have_count(2)
     page.locator("#trial-rows").get_by_role("button", name="2", exact=True).click()
