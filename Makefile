@@ -45,7 +45,7 @@ PYTEST := $(BIN)/python -m pytest --dist loadfile -p tests.support.cpu_report --
 DOCS_TYPES := tests/docs/test_python.py::test_python_in_the_docs_type_checks
 SUITE := --ignore tests/docker --ignore tests/acceptance --ignore tests/netns --deselect $(DOCS_TYPES)
 
-test: $(READY)  ## the test suite, on 2 cores in about 5 minutes
+test: $(READY)  ## the test suite, on 2 cores in 5 to 8 minutes
 	$(PYTEST) -n $(WORKERS) -m "not slow and not soak and not docker" $(SUITE) -p tests.support.skip_summary -rfE $(ARGS)
 
 acceptance: slow-tests scenarios  ## the tests marked slow, and long scenarios with real processes
