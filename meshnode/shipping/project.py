@@ -98,20 +98,30 @@ def scan_project(
 
 
 def project_chunks(folder: Path, project: Project) -> Iterator[bytes]:
-    """Yield the files' contents, concatenated, in chunks of CHUNK_BYTES. Raises InvalidInput if a file has changed."""
+    """Yield the files' contents as they were scanned, concatenated, in chunks of CHUNK_BYTES.
+
+    Raises InvalidInput if a file has changed, unless it has only grown after a complete line, as a log of this very
+    command does. One that was scanned in mid-line was probably half written.
+    """
     pending = bytearray()
     for one in project.files:
         digest, size = hashlib.sha256(), 0
-        for chunk in _chunks_of(one, folder):
-            size += len(chunk)
-            if size > one.size:
+        has_grown = False
+        for read in _chunks_of(one, folder):
+            chunk = read[: one.size - size]
+            has_grown = len(chunk) < len(read)
+            if not chunk:
                 break
+            size += len(chunk)
             while len(pending) >= CHUNK_BYTES:  # lags by a chunk, so that a file is verified before its end is sent
                 yield bytes(pending[:CHUNK_BYTES])
                 del pending[:CHUNK_BYTES]
             digest.update(chunk)
             pending += chunk
-        if size != one.size or digest.digest() != one.digest:
+            if has_grown:
+                break
+        is_half_written = has_grown and size > 0 and not pending.endswith(b"\n")
+        if is_half_written or size != one.size or digest.digest() != one.digest:
             raise InvalidInput(
                 f"{one.path!r} changed while being sent; add it to .meshnodeignore if it is a log, or try again"
             )

@@ -87,6 +87,20 @@ def test_changed_file_is_not_sent(tmp_path, content):
         next(project_chunks(tmp_path, source.project))
 
 
+@pytest.mark.parametrize("content", ["", "line\n", "a" * (CHUNK_BYTES - 1) + "\n"], ids=["empty", "line", "chunk"])
+def test_file_with_appended_lines_is_sent_as_it_was_scanned(tmp_path, content):
+    source = Source(tmp_path, {"log.txt": content, "tune.py": "pass"})
+    (tmp_path / "log.txt").write_text(content + "the project has 2 files\n")
+    assert b"".join(project_chunks(tmp_path, source.project)).decode() == content + "pass"
+
+
+def test_longer_file_with_other_lines_is_not_sent(tmp_path):
+    source = Source(tmp_path, {"a": "a\n"})
+    (tmp_path / "a").write_text("b\nc\n")
+    with pytest.raises(InvalidInput, match="'a' changed"):
+        next(project_chunks(tmp_path, source.project))
+
+
 async def test_checkouts_are_private_and_fetched_once(tmp_path):
     source = Source(tmp_path / "source", {"tune.py": "one", "data/empty": "", "data/rows": "two"})
     await asyncio.gather(
