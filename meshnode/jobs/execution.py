@@ -525,7 +525,10 @@ _UNSEEN = (
     "no model response was recorded, so the budget did not apply to any; if the command called a model, it bypassed "
     "the gateway: programs in other languages must use OPENAI_BASE_URL or ANTHROPIC_BASE_URL"
 )
-_DIVERGED = "the script sends other requests than before, so it pays for them again; its result shows the first one"
+_DIVERGED = (
+    "the script sends new requests while recorded responses remain unused, so it may be paying twice; when it ends, "
+    "`meshnode exec` or `meshnode runs wait` shows how the first new request differs"
+)
 
 
 def describe_replay(report: ReplayReport) -> str:

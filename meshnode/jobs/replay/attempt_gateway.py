@@ -363,7 +363,11 @@ class AttemptGateway:
 
     def _check_divergence(self) -> None:
         report = self.report
-        if report.requested and report.replayed < report.recorded and not (report.has_diverged or self._may_skip):
+        unused = report.recorded - report.replayed
+        # DSPy's cache has served them. More hits than that include other runs' entries, and so prove nothing.
+        if unused == self.notes.cache_hits:
+            return
+        if report.requested and unused > 0 and not (report.has_diverged or self._may_skip):
             report.has_diverged = True
             self._explaining = asyncio.create_task(self._matcher.explain())
 

@@ -9,6 +9,7 @@ The hooks append JSON lines to the file `notes`:
     ["hooked port", PORT]                                           the local port of a hooked client's connection
     ["connection", ADDRESS, PORT]                                   the server of any other connection of Python
     ["baml", PID]                                                   a process has loaded BAML, whose client is compiled
+    ["cache hit"]                                                   DSPy's disk cache has served an entry from earlier
 
 Choices are stored in the run's copies, and each later attempt finds them in a JSON file named after their kind.
 """
@@ -58,6 +59,7 @@ class Notes:
         self.hooked_ports: set[int] = set()
         self.other_servers: set[tuple[str, int]] = set()
         self.baml_processes: set[int] = set()
+        self.cache_hits = 0
         self._attempt = attempt
         self._file: int | None = None
         self._offset = 0
@@ -120,6 +122,8 @@ class Notes:
                         self.other_servers.add((address, port))
                     case ["baml", int(pid)] if len(self.baml_processes) < MAX_CONNECTION_NOTES:
                         self.baml_processes.add(pid)
+                    case ["cache hit"]:
+                        self.cache_hits += 1
                     case ["zone", int(offset_s)]:
                         self.own_values.add_zone(offset_s)
                     case ["choice", "seed", str(), int()] | ["choice", "order", str(), int(), [int(), float()]]:

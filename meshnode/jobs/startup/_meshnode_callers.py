@@ -17,9 +17,11 @@ import os
 import sys
 import threading
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any
 
 from _meshnode_hooks import patch_dspy, wrap  # type: ignore[import-not-found] # top-level in a job
+from _meshnode_notes import note  # type: ignore[import-not-found] # top-level in a job
 
 HEADER = "x-meshnode-caller"
 
@@ -43,6 +45,7 @@ class Caller:
 
 _current: contextvars.ContextVar[Caller] = contextvars.ContextVar("meshnode_caller")
 _threads = threading.local()
+_cache_keys: set[str] = set()  # those that this process has looked up
 
 
 def current() -> Caller:
@@ -98,6 +101,12 @@ def _cache_get(get: Callable[..., Any], cache: Any, request: Any, *args: Any, **
         caller.miss = None
     elif caller.miss is None or caller.miss.request != request:  # a repeated miss follows a failure
         caller.miss = _Miss(request)
+    if getattr(cache, "enable_disk_cache", False):
+        with suppress(Exception):  # DSPy does not cache a request for which it cannot make a key
+            key = cache.cache_key(request, *args, **kwargs)
+            if found is not None and key not in _cache_keys:
+                note("cache hit")
+            _cache_keys.add(key)
     return found
 
 

@@ -121,6 +121,17 @@ async def test_other_requests_than_before_are_reported_as_divergence(job: Job, m
         assert gateway.report.has_diverged
 
 
+@pytest.mark.parametrize(("hits", "has_diverged"), [(1, True), (2, False), (3, True)])
+async def test_cache_hits_must_account_for_exactly_the_unused_responses(job: Job, hits, has_diverged) -> None:
+    async with job.attempt() as gateway:
+        await chat(gateway, "a")
+        await chat(gateway, "b")
+    async with job.attempt() as gateway:
+        gateway.notes.add(b'["cache hit"]\n' * hits)
+        await chat(gateway, "c")
+    assert gateway.report.has_diverged == has_diverged
+
+
 async def test_a_retry_after_a_client_timeout_and_the_end_of_the_script_waste_nothing(job: Job) -> None:
     job.server.answer_by(gated(gate := asyncio.Event()))
     async with job.attempt() as gateway:
