@@ -131,12 +131,24 @@ class QuotaLease:
 class BudgetLease:
     """A node's budget lease for one period. Invariants: spent + reserved <= held; spent + if_lost <= checkpointed."""
 
-    __slots__ = ("checkpointed", "expected", "held", "if_lost", "inherited", "period", "reported", "reserved", "spent")
+    __slots__ = (
+        "checkpointed",
+        "expected",
+        "held",
+        "if_lost",
+        "inherited",
+        "last_reservation",
+        "period",
+        "reported",
+        "reserved",
+        "spent",
+    )
 
     def __init__(self, period: int, spent: int = 0) -> None:
         self.period = period
         self.spent = self.held = self.reported = self.checkpointed = spent
         self.reserved = 0
+        self.last_reservation = 0  # of the request that finished last
         self.if_lost = 0  # the part of `reserved` that a crash would charge
         self.expected = 0  # the spending of the next few seconds, as of the last Take
         self.inherited = 0  # the part of `spent` that only the ledger knew of

@@ -174,6 +174,7 @@ class Shares:
                 share.used_s = now_s
                 if budget is not None:
                     budget.reserved -= charge.money
+                    budget.last_reservation = charge.money
                     budget.if_lost -= charge.if_lost
                     budget.spent += money
                     if budget.spent + budget.if_lost > budget.checkpointed:
@@ -460,6 +461,8 @@ class Shares:
             # Room for a burst must not take the budget from other nodes, since reservations can be very large.
             burst = min(_BURST_FACTOR * (queued - budget.spent), rules.money // _BURST_PARTS)
             ahead = budget.expected + max(burst, budget.reserved // 8)
+            if not (waiting or budget.reserved) and ahead < budget.last_reservation:
+                ahead = 0  # it would not admit another such request here, and could hold one up on another node
             wants = covered if is_idle or share.gives_back else queued + ahead
             share.gives_back = False
             share.most_spare = ahead + rules.money // 8

@@ -160,6 +160,21 @@ def test_a_burst_of_small_reservations_needs_no_further_lease() -> None:
     assert all(shares.enter(1.1, Charge(["run a"], money=10)) for _ in range(16))
 
 
+def test_a_lease_that_is_too_small_for_the_next_request_is_left_to_other_nodes() -> None:
+    ledger = Ledger()
+    ledger.apply(0, Limit("run a", Rules(money=2000)))
+    first, second = (Shares(name, 1, ledger.rules, lambda _, __: 0) for name in "ab")
+    finished, following = (Charge(["run a"], money=1900) for _ in range(2))
+    first.enter(1.0, finished)
+    first.taken(1.0, ledger.apply(1000, first.next_take(1.0)))
+    first.leave(1.01, finished, money=25)
+    now_s = first.due_s
+    assert now_s < 1.0 + IDLE_S
+    first.taken(now_s, ledger.apply(int(now_s * 1000), first.next_take(now_s)))
+    second.enter(now_s, following)
+    assert second.taken(now_s, ledger.apply(int(now_s * 1000), second.next_take(now_s))) == ([following], [])
+
+
 def test_clock_moving_back_a_day_keeps_that_days_spending() -> None:
     ledger, today = Ledger(), [7]
     ledger.apply(0, Limit("model gpt", Rules(money=1000, per="day")))
