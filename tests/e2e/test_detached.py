@@ -17,7 +17,8 @@ def test_detached_commands_give_the_results_of_attached_ones(cluster: Cluster, t
     data.write_text("".join(json.dumps({"text": text, "answer": "ba"}) + "\n" for text in ("ab", "bad", "c")))
     node = cluster.start("solo", arguments=("--workers", "1"))
     evaluation = ("eval", "picky", str(data), "--metric", "exact")
-    assert "one copy" in cluster.meshnode(*evaluation, "--detach", "--name", "nightly").stdout
+    submitted = cluster.meshnode(*evaluation, "--detach", "--name", "nightly").stdout
+    assert "one copy, in the run store of solo; nodes that share it" in submitted
     waited, attached = cluster.json("runs", "wait", "nightly"), cluster.json(*evaluation)
     assert waited == attached | {"run": waited["run"], "seconds": waited["seconds"]}
     assert cluster.meshnode("runs", "wait", "last", "--fail-under", "50", check=False).returncode == 3

@@ -95,7 +95,7 @@ def print_run_status(status: Mapping[str, Any], *, as_json: bool) -> None:
         return
     if status["status"] == "done" and status.get("warnings"):
         status = {**status, "reason": ""}  # it repeats them
-    copies, since = status["copies"], status.get("waiting_since")
+    since = status.get("waiting_since")
     figures = {
         "score": format_score(status),
         "failed": status.get("failed"),
@@ -109,7 +109,7 @@ def print_run_status(status: Mapping[str, Any], *, as_json: bool) -> None:
             "done": _format_done(status),
             **{name: value for name, value in figures.items() if value},
             "coordinator": status["owner"],
-            "copies": " and ".join(copies) if len(copies) > 1 else f"one copy, in the run store that {copies[0]} uses",
+            "copies": _format_copies(status["copies"]),
         }
     )
     if status["status"] == "paused" and status.get("unconfirmed_usd"):
@@ -127,6 +127,12 @@ def progress_cells(status: Mapping[str, Any]) -> dict[str, object]:
 
 def _format_done(status: Mapping[str, Any]) -> str:
     return " of ".join(str(cell) for cell in progress_cells(status).values() if cell is not None)
+
+
+def _format_copies(nodes: list[str]) -> str:
+    if len(nodes) > 1:
+        return " and ".join(nodes)
+    return f"one copy, in the run store of {nodes[0]}; nodes that share it, as in a local cluster, can take over"
 
 
 def format_score(status: Mapping[str, Any]) -> str | None:
