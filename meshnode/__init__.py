@@ -86,7 +86,7 @@ if TYPE_CHECKING:
     from meshnode.programs.app import App
     from meshnode.programs.roles import ecosystem, role
 
-__version__ = "0.8.0"
+__version__ = "0.9.0"
 
 sys.meta_path.insert(0, MovedModules())
 
