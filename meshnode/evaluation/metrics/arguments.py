@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 from collections import defaultdict
 from collections.abc import Callable, Collection, Mapping
+from enum import IntEnum
 from typing import Any, TypeAlias
 
 from meshnode.core.run_warnings import warn
@@ -17,9 +18,10 @@ from meshnode.core.user_types import stand_ins
 from meshnode.evaluation.metrics.fields import ExampleFields, Fields, RecordFields, as_fields
 from meshnode.programs.metric_labels import Labels, labels_of
 from meshnode.programs.tasks.expected_forms import Forms, expected_forms
+from meshnode.programs.tasks.inputs import CaseTolerantDict
 from meshnode.programs.tasks.metric_views import Report, label_view, with_dict_access
 from meshnode.programs.tasks.result import MetricValues, TypedPrediction
-from meshnode.programs.tasks.value_views import view_of
+from meshnode.programs.tasks.value_views import map_values, view_of
 
 RETURN_VALUE = "return_value"  # the only field of a prediction for which a DSPy program has returned a plain value
 
@@ -63,8 +65,16 @@ def metric_arguments(metric: Any, example: Any, prediction: Any) -> tuple[Any, A
 def _built_in_arguments(values: MetricValues, predicted: Mapping[str, Any]) -> tuple[Any, Any]:
     """Return the arguments of our own metrics, which read fields as a stored row has them, and parse numbers."""
 
-    def convert(_name: str, plain: Any, typed: Any) -> Any:
+    def convert_value(plain: Any, typed: Any) -> Any:
+        if isinstance(typed, bool | IntEnum):  # as text, `yes` would not equal True, nor a member's name its number
+            return typed
         return view_of(plain, typed, Forms(texts=(int, float)))
+
+    def convert(name: str, plain: Any, typed: Any) -> Any:
+        output = CaseTolerantDict(predicted).get(name)
+        if type(output) is bool and type(typed) in (int, float) and typed in (0, 1):
+            return bool(typed)  # JSON files often have such labels
+        return map_values(plain, typed, convert_value)
 
     returned = _argument(predicted, values.returned, convert, set())
     if not isinstance(returned, Fields):

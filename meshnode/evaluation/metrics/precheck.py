@@ -56,12 +56,13 @@ def type_mismatch(example: Mapping[str, Any], prediction: Mapping[str, Any]) -> 
     Such values look the same in a table but do not compare equal.
     """
     for name, predicted in prediction.items():
-        wanted = example.get(name)
+        column = name if name in example else other_case(name, example)
+        wanted = None if column is None else example[column]
         if isinstance(wanted, str) and (kind := matching_conversion(wanted, predicted)) is not None:
             return (
                 f"{name!r} is text in the data, {_cut(wanted)}, and of type {type(predicted).__name__} in "
                 "the prediction; if the metric compares them directly, convert the column: --map "
-                f"{name}:{kind}={name}"
+                f"{name}:{kind}={column}, with the file's own name for it on the right"
             )
     return None
 

@@ -63,3 +63,7 @@ def test_partly_empty_answers_are_reported() -> None:
 def test_type_mismatch_suggests_a_conversion(wanted, came, kind):
     message = type_mismatch({"spam": wanted}, {"reasoning": "so", "spam": came})
     assert message is None if kind is None else f"--map spam:{kind}=spam" in message
+
+
+def test_type_mismatch_finds_a_column_in_another_letter_case():
+    assert "--map spam:bool=Spam" in type_mismatch({"Spam": "1"}, {"spam": True})

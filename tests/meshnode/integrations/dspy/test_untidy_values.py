@@ -1,5 +1,6 @@
 """Labels that do not fit their types, lists in cells, and predictions that cannot be serialized."""
 
+import enum
 import json
 import threading
 from datetime import date
@@ -112,6 +113,18 @@ def test_a_list_that_is_split_as_text_warns_even_if_no_prediction_is_right():
 def test_a_cell_that_pandas_wrote_is_read(kind, value, label):
     for metric in ("exact", same, with_labels(same, "typed")):
         assert scored(returning(value, kind), label, metric) == (1, "")
+
+
+@pytest.mark.parametrize(("label", "value"), [("1", True), ("yes", True), (1, True), ("0", False), (0.0, False)])
+def test_a_built_in_metric_reads_any_spelling_of_a_bool(label, value):
+    assert scored(returning(value, bool), label, "exact") == (1, "")
+    assert scored(returning(not value, bool), label, "exact") == (0, "")
+
+
+def test_a_built_in_metric_reads_an_int_enum_by_its_name():
+    stars = enum.IntEnum("Stars", "ONE TWO")
+    assert scored(returning(stars.TWO, stars), "TWO", "exact") == (1, "")
+    assert scored(returning(stars.ONE, stars), "TWO", "exact") == (0, "")
 
 
 @pytest.mark.parametrize(("kind", "value", "label"), [(str, "4", 4), (str, "4", ["four", 4]), (int, 4, [3, 4])])
