@@ -61,27 +61,29 @@ class Inputs(NamedTuple):
         return self._replace(originals=near_copies(values))
 
 
-def _check_letter_case(taken: Sequence[str], fields: Sequence[str]) -> None:
-    """Raise InvalidInput for columns in another letter case: a run would match them, but a demo would lack them."""
-    renames = []
-    for name in taken:
+def _check_letter_case(taken: Sequence[str], outputs: Sequence[str], fields: Sequence[str]) -> None:
+    """Raise InvalidInput for inputs in another letter case: a run would match them, but a demo would lack them."""
+    renames = {}
+    for name in (*taken, *outputs):
         column = other_case(name, {*fields} - {*taken})
         if name not in fields and column is not None:
-            renames.append(f"{name}={column}")
-    if renames:
-        raise InvalidInput(
-            f"columns differ from the program's inputs in letter case; rename them: --map {','.join(renames)}"
-        )
+            renames[name] = column
+    if not renames.keys().isdisjoint(taken):
+        mapping = ",".join(f"{name}={column}" for name, column in renames.items())
+        raise InvalidInput(f"columns differ from the program's fields in letter case; rename them: --map {mapping}")
 
 
-def find_inputs(examples: Sequence[Example], taken: Iterable[str] | None, base: Any) -> Inputs:
+def find_inputs(
+    examples: Sequence[Example], taken: Iterable[str] | None, base: Any, outputs: Sequence[str] = ()
+) -> Inputs:
     """Identify examples by the fields that the program takes. base: any structure that holds its demos.
 
     taken: None if unknown, as for a plain function. Then all fields count that are not named like a label or an id.
+    outputs: those of its predictors, for the advice on columns in another letter case.
     """
     fields = sorted({name for example in examples for name in example if isinstance(name, str)})
     taken = list(taken or ())
-    _check_letter_case(taken, fields)
+    _check_letter_case(taken, outputs, fields)
     unlabeled = [name for name in fields if not is_label_name(name)]
     guessed = [name for name in unlabeled if not _BOOKKEEPING.fullmatch(name)]
     inputs = Inputs(sorted({*fields} & {*taken}) or guessed or unlabeled or fields)

@@ -365,7 +365,8 @@ async def _build_space(
             inputs = Inputs(stored[INPUTS], stored.get(SEEN, ()))
         else:
             taken, own_demos, predictors = await _describe(mesh, program, request, check_s)
-            inputs = find_inputs([*scored, *(test or ())], taken, [base, {"demos": own_demos}])
+            outputs = [name for predictor in predictors for name in predictor.outputs]
+            inputs = find_inputs([*scored, *(test or ())], taken, [base, {"demos": own_demos}], outputs)
             has_own_demos = bool(own_demos)
             has_inputs = not set(inputs.names).isdisjoint(taken or ())
         given = [*scored, *(training or ()), *(test or ())]

@@ -29,8 +29,8 @@ def test_an_exact_name_wins_and_an_ambiguous_one_is_missing() -> None:
 
 
 def test_an_optimization_reports_them_before_it_starts() -> None:
-    with pytest.raises(InvalidInput, match="--map question=Question,hint=Hint"):
-        find_inputs([ROW | {"Hint": "a"}], ["question", "hint"], {})
+    with pytest.raises(InvalidInput, match="--map question=Question,hint=Hint,answer=Answer"):
+        find_inputs([ROW | {"Hint": "a"}], ["question", "hint"], {}, outputs=["answer"])
 
 
 def test_get_finds_a_column_in_another_case():
