@@ -159,7 +159,7 @@ def _print_changed_rows(before: StoredRun, after: StoredRun, pairs: Sequence[Pai
         inputs, expected, _ = split(first.example, first.prediction, labels)
         cells = _input_cell(first, inputs), line_of(expected, CELL), output_cell(first), output_cell(new[pair.second])
         table.append((pair.first, f"{pair.before:g}", f"{pair.after:g}", *cells))
-    _print_filled_columns(("#row", "#before", "#after", "input", "expected", "before", "after"), table)
+    _print_filled_columns(("#row", "#before", "#after", "input", "expected", "old output", "new output"), table)
 
 
 def _print_program_differences(before: StoredRun, after: StoredRun) -> None:
@@ -191,7 +191,10 @@ def verdict(found: Comparison) -> str:
     if not found.pairs and found.infrastructure_failed:
         return f"unknown: all common examples had infrastructure failures; {RETRY_HINT}"
     if not found.pairs:
-        return "unknown: the two have no example in common, so the scores can't be compared"
+        return (
+            "unknown: the two have no example in common; pairs need the same columns after --map, and an "
+            "optimization's rows are those of its scoring set"
+        )
     if not found.beyond_chance:
         return "no more than chance on these examples"
     return "better" if found.difference > 0 else "worse"
