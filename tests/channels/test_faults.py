@@ -49,7 +49,8 @@ async def test_coordination_delivers_once_and_in_order_on_a_bad_network(memory: 
         replies = await asyncio.gather(*waiting)
     assert received == list(range(len(waiting)))
     assert replies == [str(n).encode() if n % 2 else None for n in received]
-    assert a["coordination"].statistics()["queued"] == 0
+    # A reply can arrive although its request's acknowledgment was lost.
+    await until(lambda: a["coordination"].statistics()["queued"] == 0, "the last acknowledgment")
 
 
 async def test_coordination_drops_and_counts_repeats(memory: Mesh) -> None:
