@@ -72,9 +72,10 @@ def require_single_version(members: Iterable[Member], program: str) -> None:
 def unknown_program_error(program: str, offered: Sequence[str], subject: str = "no node") -> UnknownMethod:
     """Build the error for a program that is not among those that the nodes offer."""
     hint = did_you_mean(program, offered, end=" ")
+    start = start_with("--app MODULE:ATTR", "a node")
     return UnknownMethod(
         f"{subject} has the program {program!r}; {hint}they have: {', '.join(offered) or 'none'}; "
-        "deploy its app with `meshnode app push .` if the hosts accept apps, or start a node with --app"
+        f"deploy its app with `meshnode app push .` if the hosts accept apps, or {start}"
     )
 
 
