@@ -48,6 +48,6 @@ def test_a_job_has_no_total_and_a_run_store_that_other_nodes_may_share(laptop):
     laptop("submit -- sleep 60", folder=folder)
     wait_until(lambda: laptop.json("runs status last")["status"] == "running", "the job to start")
     status = laptop.json("runs status last")
-    store = f"the run store that {status['copies'][0]} uses"
+    store = f"the run store of {status['copies'][0]}"
     assert store in laptop("runs status last").stdout
     assert re.search(rf"running +0 +{status['owner']}", laptop("runs status").stdout)
