@@ -40,3 +40,4 @@ def test_the_readme_works_from_the_users_own_shell(engine, image, context, tmp_p
         stack.callback(shell, "meshnode down --leave")
         wait_until(lambda: "1 may fail" in shell("meshnode status"), "three voters")
         take_the_tour(shell, None)
+        shell("kill $(cat ../watch.pid)")  # it would wait for the node to return

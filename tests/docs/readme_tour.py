@@ -79,7 +79,6 @@ def take_the_tour(shell: Shell, server: Shell | None, *, validators: int = 3) ->
     status = shell(VARIABLE.replace(" & ", " >../watched 2>&1 & echo $! >../watch.pid "))
     assert all(channel in status for channel in ("inference", "coordination", "telemetry", "real_time"))
     wait_until(lambda: " 0.2" in (shell.folder.parent / "watched").read_text(), "the watch")
-    shell("kill $(cat ../watch.pid)")
     if server is not None:
         server(MODEL)
         server.wait_for_model_server()
