@@ -5,6 +5,7 @@ import pytest
 SCRIPT = """
 import os, sys
 os.environ["DSPY_CACHEDIR"] = sys.argv[1]
+import openai  # DSPy 3.4 imports it lazily, which breaks LiteLLM's own import of it
 import dspy
 lm = dspy.LM("openai/small")
 for question in sys.argv[2]:
