@@ -64,6 +64,7 @@ def metric_arguments(metric: Any, example: Any, prediction: Any) -> tuple[Any, A
 
 def _built_in_arguments(values: MetricValues, predicted: Mapping[str, Any]) -> tuple[Any, Any]:
     """Return the arguments of our own metrics, which read fields as a stored row has them, and parse numbers."""
+    outputs = CaseTolerantDict(predicted)
 
     def convert_value(plain: Any, typed: Any) -> Any:
         if isinstance(typed, bool | IntEnum):  # as text, `yes` would not equal True, nor a member's name its number
@@ -71,8 +72,7 @@ def _built_in_arguments(values: MetricValues, predicted: Mapping[str, Any]) -> t
         return view_of(plain, typed, Forms(texts=(int, float)))
 
     def convert(name: str, plain: Any, typed: Any) -> Any:
-        output = CaseTolerantDict(predicted).get(name)
-        if type(output) is bool and type(typed) in (int, float) and typed in (0, 1):
+        if type(typed) in (int, float) and typed in (0, 1) and type(outputs.get(name)) is bool:
             return bool(typed)  # JSON files often have such labels
         return map_values(plain, typed, convert_value)
 
