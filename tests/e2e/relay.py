@@ -12,6 +12,7 @@ import threading
 from collections.abc import Iterator
 from typing import Any
 
+from tests.support.listeners import stop_listening
 from tests.support.ports import free_base
 
 HOST = "127.0.0.1"
@@ -49,21 +50,23 @@ class Relay:
         ]
         self._ready.set()
         await self._over.wait()
-        ends: list[Any] = [gossip, *servers, *self._ends.values(), *self._writers]
+        for server in servers:
+            await stop_listening(server)
+        ends: list[Any] = [gossip, *self._ends.values(), *self._writers]
         for open_end in ends:
             open_end.close()
-        for writer in self._writers:
+        for writer in list(self._writers):
             with contextlib.suppress(OSError):
                 await writer.wait_closed()
 
     def _connected(self, port: int) -> Any:
         async def relay(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-            with contextlib.suppress(asyncio.CancelledError):  # at the end; asyncio would log it
+            # The task is cancelled at the end, which asyncio would log.
+            with contextlib.closing(writer), contextlib.suppress(asyncio.CancelledError):
                 await self._through.wait()
                 try:
                     there, back = await asyncio.open_connection(HOST, port)
                 except OSError:
-                    writer.close()
                     return
                 self._writers |= {writer, back}
                 await asyncio.gather(self._pump(reader, back), self._pump(there, writer))

@@ -21,6 +21,8 @@ from contextlib import AsyncExitStack, suppress
 from types import TracebackType
 from typing import Any, Self
 
+from tests.support.listeners import stop_listening
+
 #: Buffer size per connection and direction; models router queues and data in flight.
 QUEUE_BYTES = 1 << 20
 READ_BYTES = 1 << 16
@@ -52,7 +54,7 @@ class TcpRelay:
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        self._server.close()
+        await stop_listening(self._server)
         await self._end(list(self._tasks))
         await self._server.wait_closed()
 
@@ -73,6 +75,7 @@ class TcpRelay:
         task = asyncio.get_running_loop().create_task(self._relay(reader, writer))
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
+        task.add_done_callback(lambda _: writer.transport.abort())  # also if it is cancelled before it starts
 
     async def _relay(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         upstream = None
@@ -85,7 +88,6 @@ class TcpRelay:
         except* OSError:
             pass  # one side disconnected; close the other
         finally:
-            writer.transport.abort()
             if upstream is not None:
                 upstream.transport.abort()
 

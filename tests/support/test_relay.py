@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+import socket
 import time
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from typing import Any
 
 import pytest
 
+from tests.support.listeners import stop_listening
 from tests.support.relay import DatagramRelay, TcpRelay
 
 
@@ -29,7 +31,7 @@ async def echo_server() -> AsyncIterator[str]:
     try:
         yield f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
     finally:
-        server.close()
+        await stop_listening(server)
 
 
 async def connect(relay: TcpRelay) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
@@ -87,6 +89,21 @@ async def test_cut_drops_connections_until_restored() -> None:
         assert await asyncio.wait_for(again.readexactly(1), 60) == b"y"
         for each in (writer, late, third):
             each.close()
+
+
+@pytest.mark.parametrize("iterations", range(8))
+@pytest.mark.parametrize("is_cut", [False, True])
+async def test_a_connection_that_arrives_at_the_end_is_closed(iterations: int, is_cut: bool) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as target, socket.socket() as client:
+        async with TcpRelay(f"127.0.0.1:{target.getsockname()[1]}") as relay:
+            client.connect(("127.0.0.1", int(relay.address.rpartition(":")[2])))
+            for _ in range(iterations):
+                await asyncio.sleep(0)
+            if is_cut:
+                relay.cut()
+        client.setblocking(False)
+        with suppress(ConnectionResetError):
+            assert await asyncio.wait_for(asyncio.get_running_loop().sock_recv(client, 1), 60) == b""
 
 
 class _Receiver(asyncio.DatagramProtocol):

@@ -14,6 +14,8 @@ from dataclasses import dataclass
 from types import TracebackType
 from typing import Any
 
+from tests.support.listeners import stop_listening
+
 
 @dataclass
 class RecordedRequest:
@@ -71,7 +73,7 @@ class Stub:
 
     async def die(self) -> None:
         """Simulate a crash: stop listening and abort all connections."""
-        self._server.close()
+        await stop_listening(self._server)
         for writer in self._writers.values():
             writer.transport.abort()
         lines = list(self._writers)
