@@ -6,7 +6,7 @@ import re
 from collections.abc import Collection, Iterable, Mapping
 from typing import Any
 
-from meshnode.core.text.suggestions import other_case
+from meshnode.core.text.suggestions import spelling_in
 from meshnode.evaluation.results import Row
 
 SAMPLE_ROWS = 20  # enough for `label_fields`
@@ -32,17 +32,10 @@ def label_fields(rows: Iterable[Row], predicted: Collection[str] = ()) -> set[st
     rows = [row for row in rows if isinstance(row.example, Mapping)]
     fields = {name for row in rows for name in row.example}
     returned = {*predicted, *(name for row in rows if isinstance(row.prediction, Mapping) for name in row.prediction)}
-    shared = fields & {_spelling_in(fields, name) for name in returned}
+    shared = fields & {spelling_in(name, fields) for name in returned}
     named = {name for name in fields if is_label_name(str(name))}
     matched = {name for row in rows if row.score > 0 for name in _matched_fields(row)}
     return next((labels for labels in (shared, named, matched) if labels and labels != fields), shared)
-
-
-def _spelling_in(names: Collection[str], name: str) -> str:
-    """Return the one of `names` that differs from a missing name only in letter case, or else the name itself."""
-    if name in names:
-        return name
-    return other_case(name, names) or name
 
 
 def _matched_fields(row: Row) -> list[str]:
@@ -66,5 +59,5 @@ def split(example: Any, prediction: Any, labels: Collection[str]) -> tuple[Any, 
         return inputs, expected, prediction
     if inputs and example.keys() <= prediction.keys():  # the program returned its example, with additions
         prediction = {name: value for name, value in prediction.items() if name not in example} or prediction
-    compared = [_spelling_in(prediction, name) for name in expected]
+    compared = [spelling_in(name, prediction) or name for name in expected]
     return inputs, expected, {name: prediction[name] for name in compared if name in prediction} or prediction

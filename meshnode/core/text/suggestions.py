@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from difflib import get_close_matches
 
 #: How many names a lookup compares if programs may repeat it on the event loop. Each comparison takes microseconds.
@@ -18,6 +18,13 @@ def other_case(name: object, known: Iterable[object]) -> str | None:
     """Return the only known name that equals `name` but for letter case, if there is exactly one."""
     found = [one for one in known if isinstance(one, str) and one.casefold() == str(name).casefold()]
     return found[0] if len(found) == 1 else None
+
+
+def spelling_in(name: str, known: Collection[object]) -> str | None:
+    """Return `name` if it is known, or else its `other_case`."""
+    if name in known:
+        return name
+    return other_case(name, known)
 
 
 def did_you_mean(name: str, known: Iterable[str], *, cutoff: float = 0.6, end: str = "") -> str:

@@ -7,7 +7,7 @@ from itertools import islice
 from statistics import median
 from typing import Any
 
-from meshnode.core.text.suggestions import other_case
+from meshnode.core.text.suggestions import spelling_in
 from meshnode.evaluation.datasets.column_mapping import matching_conversion
 from meshnode.evaluation.metrics.answer_extraction import choice_of, number_of
 from meshnode.evaluation.metrics.answer_normalization import text_of
@@ -27,7 +27,7 @@ def metric_mismatch(metric: str, examples: Iterable[Mapping[str, Any]]) -> str |
     seen = list(islice(examples, SAMPLE_SIZE))
     if not seen:
         return None
-    answers = [one[name] for one in seen if (name := "answer" if "answer" in one else other_case("answer", one))]
+    answers = [one[name] for one in seen if (name := spelling_in("answer", one))]
     if not answers:
         return f"the examples have no 'answer', which {metric} compares; {_suggest_column(metric, seen[0])}"
     if isinstance(answers[0], Mapping):
@@ -56,7 +56,7 @@ def type_mismatch(example: Mapping[str, Any], prediction: Mapping[str, Any]) -> 
     Such values look the same in a table but do not compare equal.
     """
     for name, predicted in prediction.items():
-        column = name if name in example else other_case(name, example)
+        column = spelling_in(name, example)
         wanted = None if column is None else example[column]
         if isinstance(wanted, str) and (kind := matching_conversion(wanted, predicted)) is not None:
             return (
@@ -74,8 +74,8 @@ def _suggest_column(metric: str, example: Mapping[str, Any]) -> str:
     )
     if column is None:
         return (
-            f"the columns are {', '.join(map(str, example)) or 'nothing'}; choose one: --map answer=COLUMN, "
-            f"or --metric {metric}@COLUMN if the program's output has that name"
+            f"the columns are {', '.join(map(str, example)) or 'nothing'}; choose one: --map answer=COLUMN "
+            f"if the program's output is 'answer', or --metric {metric}@COLUMN if it has the column's name"
         )
     advice = f"is it {column!r}? --map answer={column}"
     if isinstance(example[column], Mapping) and "text" in example[column]:

@@ -12,7 +12,7 @@ from typing import Any, Literal, NamedTuple, get_args, get_origin
 from uuid import UUID
 
 from meshnode.core.text.cell_values import parse_cell
-from meshnode.core.text.suggestions import other_case
+from meshnode.core.text.suggestions import other_case, spelling_in
 from meshnode.integrations.dspy.predictor_inputs import invalid_value_warning
 from meshnode.integrations.dspy.typed_values import validated
 
@@ -58,7 +58,7 @@ def check_labels(written: Mapping[str, Any], kinds: Mapping[str, Any], predicted
     """Give each label its type in `kinds`. predicted: the fields of the row's prediction, if there is one."""
     checked = CheckedLabels({}, [], [])
     for name in {**kinds, **predicted}:
-        column = name if name in written else other_case(name, written)
+        column = spelling_in(name, written)
         if column is None:
             continue
         label = written[column]

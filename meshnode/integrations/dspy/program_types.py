@@ -21,7 +21,7 @@ from pydantic_core import to_jsonable_python
 
 from meshnode.core.run_warnings import warn
 from meshnode.core.text.cell_values import is_printed_collection
-from meshnode.core.text.suggestions import other_case
+from meshnode.core.text.suggestions import other_case, spelling_in
 from meshnode.integrations.dspy.codec import Classes
 from meshnode.integrations.dspy.label_types import check_labels, output_types, untyped_warnings
 from meshnode.integrations.dspy.originals import has_objects, unpack_original
@@ -162,7 +162,7 @@ def typed_fields(fields: Mapping[str, Any], kinds: Mapping[str, Any], tools: lis
     """Convert each field that has a type. A value that does not fit stays as it is."""
     typed = dict(fields)
     for name, kind in kinds.items():
-        if column := (name if name in fields else other_case(name, fields)):
+        if column := spelling_in(name, fields):
             with contextlib.suppress(ValueError):
                 typed[column] = converted(fields[column], kind, tools)
     return typed
