@@ -147,7 +147,8 @@ def _report_state(record: dict[str, Any]) -> None:
     deleted = [name for name, directory in directories.items() if not directory.exists()]
     if deleted:
         print_status(
-            f"deleted the variables, limits and keys of {', '.join(deleted)}; runs are still in `meshnode runs list`"
+            f"deleted the variables, pushed apps, promotions, limits and keys of {', '.join(deleted)}; "
+            "runs are still in `meshnode runs list`"
         )
 
 
