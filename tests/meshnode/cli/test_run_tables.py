@@ -1,4 +1,4 @@
-"""What the tables of rows, `runs diff` and `runs list` show."""
+"""The contents of the tables of rows, `runs diff` and `runs list`."""
 
 import json
 from contextlib import closing
