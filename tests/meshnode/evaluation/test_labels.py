@@ -33,3 +33,8 @@ def test_an_input_is_not_taken_for_a_label():
     unscored = row({"context": "Paris", "question": "Where?"}, {"place": "Paris"})
     assert label_fields([unscored]) == set()
     assert split("text", "out", label_fields([row("text", "out")])) == ("text", None, "out")
+
+
+def test_the_extra_cells_of_a_ragged_row_are_not_a_label():
+    ragged = row({"text": "t", "team": "a", None: ["extra"]}, {"reasoning": "r", "team": "b"})
+    assert label_fields([ragged]) == {"team"}
