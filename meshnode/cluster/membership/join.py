@@ -81,6 +81,7 @@ class SeedJoiner(msgspec.Struct):
     name: str
     mesh_id: str | None
     network: Network | None = None  # None: no relays
+    protocol_level: int = 0
     has_key: bool = False  # whether this node has a mesh key
     expect: int | None = None  # nodes that bootstrap a new mesh together; None: the first seed creates it
     rejecting: set[str] = set()  # the seeds through which retrying cannot help
@@ -271,11 +272,15 @@ class SeedJoiner(msgspec.Struct):
         finally:
             fallback.cancel()
 
+    def _new_request(self) -> JoinRequest:
+        nonce = os.urandom(16)
+        return JoinRequest(nonce, self.node_id, self.name, self.mesh_id or "", protocol_level=self.protocol_level)
+
     async def _request_over_tcp(self, address: SocketAddress, deadline: float, delay_s: float = 0.0) -> _Reply:
         """Send a join request to the relay port. Return None if nothing responds, or this node itself does."""
         if self.network is None:
             return None
-        request = JoinRequest(os.urandom(16), self.node_id, self.name, self.mesh_id or "")
+        request = self._new_request()
         with suppress(TimeoutError, SeedFailure):
             async with asyncio.timeout_at(deadline):
                 await asyncio.sleep(delay_s)
@@ -292,7 +297,7 @@ class SeedJoiner(msgspec.Struct):
         The timeout restarts when `fallback` gets a response, so that a slow seed is not mistaken for blocked UDP.
         """
         loop = asyncio.get_running_loop()
-        request = JoinRequest(os.urandom(16), self.node_id, self.name, self.mesh_id or "")
+        request = self._new_request()
         request = msgspec.structs.replace(request, padding=bytes(max(0, PACKET_BYTES - 2 - len(self.seal(request)))))
         answer = self._waiting[request.nonce] = loop.create_future()
         until = min(deadline, loop.time() + _ANSWER_S)

@@ -37,7 +37,6 @@ from meshnode.mesh import Request, Role
 
 PACKET_BYTES = 1232  # the UDP payload that fits IPv6's minimum MTU of 1280, which VPNs use too
 DATAGRAM_BYTES = PACKET_BYTES - 34  # leaves room for a relay's header
-MAX_RECEIVED_BYTES = 1400  # what earlier releases send
 SEAL_BYTES = 56  # reserved for the envelope: mesh tag, nonce, authentication tag
 HEAD_BYTES = 152  # reserved for message fields; the rest is for claims
 METADATA_BYTES = 512  # tags and programs of one member, encoded
@@ -224,6 +223,7 @@ class JoinRequest(msgspec.Struct, array_like=True, frozen=True, tag=21):
     Padding keeps the request at least as large as the response, which prevents amplification attacks.
 
     With `inviter`, the sender's gossip address, it is an invitation into the sender's mesh and gets no response.
+    protocol_level: the sender's. 0.9.0 leaves it out.
     """
 
     nonce: bytes
@@ -232,6 +232,7 @@ class JoinRequest(msgspec.Struct, array_like=True, frozen=True, tag=21):
     mesh_id: str
     padding: bytes = b""
     inviter: str = ""
+    protocol_level: int = 0
 
 
 class IdentityHolder(msgspec.Struct, array_like=True, frozen=True):
@@ -314,8 +315,7 @@ class Exchange(msgspec.Struct, array_like=True, frozen=True):
 
     source: the sender's Alive. load: the sender's load, so that a new member can route by it. digests: 8 bytes per
     bucket; empty to skip the comparison. entries: members that the receiver appears to lack. wanted: buckets that the
-    sender requests. revocations_digest: digest of the sender's revocation list; None to skip the comparison, and from
-    older releases.
+    sender requests. revocations_digest: digest of the sender's revocation list; None to skip the comparison.
     """
 
     source: bytes

@@ -1,8 +1,8 @@
 """A node's advertised release, state format, app version, state backend, initial slot count and host traits.
 
-These are sent as one tag of the record, such as "0.2.0 3 5be0c1d2a9f4  8". New record fields would break signatures,
-because the first release drops unknown fields before verifying. A node without the tag runs that release. New values
-are appended, and unparsable ones are treated as absent.
+These are sent as one tag of the record, such as "0.9.0 8 5be0c1d2a9f4  8  aezvis4". New record fields would break
+signatures, because a node drops unknown fields before verifying. New values are appended, and unparsable ones are
+treated as absent.
 """
 
 from __future__ import annotations
@@ -17,14 +17,15 @@ from meshnode.mesh import VoterMode
 
 TAG = "meshnode.release"
 PROGRAMS_TAG = "meshnode.programs"  # see `program_lists`
-#: Raise this for a new capability, instead of adding a trait. 1: release 0.5. 2: 0.6. 3: 0.8. 4: the one after it.
-PROTOCOL_LEVEL = 4
+#: Each release raises this by one, and refuses members that are more than one below it (`old_members`).
+PROTOCOL_LEVEL = 5
+PREVIOUS_RELEASE = "0.9.0"  # which has the level before that
 _UNTAGGED_RELEASE = "0.1.0"  # the release that sends no tag
 _MAX_TAG_LENGTH = 64
 _DIGEST_LENGTH = 6
 _DIRECT_LINKS = "d"
-# The seventh field has a letter for the voter mode, one for each trait that applies, and one for `accepts_apps`.
-# Its digits are the protocol level.
+# The seventh field has a letter for the voter mode, and one for each trait that applies. Its digits are the protocol
+# level.
 _VOTER_LETTERS: dict[VoterMode, str] = {"auto": "a", "always": "y", "never": "n"}
 _TRAIT_LETTERS = {
     "battery": "b",
@@ -33,12 +34,9 @@ _TRAIT_LETTERS = {
     "outbound_only": "o",
     "default_cache": "c",
     "retiring": "r",
-    "applies_state_model": "e",
-    "races": "z",
-    "live_values": "v",
-    "splits_by_inputs": "i",
+    "accepts_apps": "x",
 }
-_ACCEPT_LETTERS = {True: "x", False: "s"}
+_FOR_PREVIOUS_RELEASE = "ezvi"  # without these letters, 0.9.0 withholds features from a node
 NOT_REACHED = "?"  # an external state backend that this node has not reached yet
 
 
@@ -56,27 +54,24 @@ class ReleaseInfo(msgspec.Struct, frozen=True):
     home: str = ""
     slots: int = 0
     direct_links: bool = False
-    voter: VoterMode | None = None
+    voter: VoterMode = "auto"
     battery: bool = False
     batch_job: bool = False
     diskless: bool = False
     outbound_only: bool = False
-    accepts_apps: bool | None = None
+    accepts_apps: bool = False
     default_cache: bool = False
     retiring: bool = False
-    applies_state_model: bool = False
-    races: bool = False
-    live_values: bool = False
-    splits_by_inputs: bool = False
     offers_digest: str = ""
     protocol_level: int = 0
 
     def add_to(self, tags: Mapping[str, str]) -> dict[str, str]:
         """Return `tags` with the release tag added."""
         text = f"{self.release} {self.format} {self.app} {self.home} {self.slots or ''}"
-        letters = _VOTER_LETTERS[self.voter] if self.voter is not None else ""
+        letters = _VOTER_LETTERS[self.voter] + _FOR_PREVIOUS_RELEASE
         letters += "".join(letter for trait, letter in _TRAIT_LETTERS.items() if getattr(self, trait))
-        letters += _ACCEPT_LETTERS[self.accepts_apps] if self.accepts_apps is not None else ""
+        if not self.accepts_apps:
+            letters += "s"  # with neither this nor "x", 0.9.0 takes the node for one that knows no jobs
         text += f" {_DIRECT_LINKS if self.direct_links else ''} {letters}{self.protocol_level or ''}"
         if len(text) + 1 + len(self.offers_digest) <= _MAX_TAG_LENGTH:  # a longer tag would be ignored altogether
             text += f" {self.offers_digest}"
@@ -98,9 +93,8 @@ def parse_release_info(text: str) -> ReleaseInfo:
         home,
         counted,
         links == _DIRECT_LINKS,
-        next((mode for mode, letter in _VOTER_LETTERS.items() if letter in letters), None),
+        next((mode for mode, letter in _VOTER_LETTERS.items() if letter in letters), "auto"),
         **{trait: letter in letters for trait, letter in _TRAIT_LETTERS.items()},
-        accepts_apps=next((accepts for accepts, letter in _ACCEPT_LETTERS.items() if letter in letters), None),
         offers_digest=offers_digest if len(offers_digest) == _DIGEST_LENGTH else "",
         protocol_level=int("".join(letter for letter in letters if letter in "0123456789") or 0),
     )

@@ -54,10 +54,12 @@ from meshnode.cluster.membership.messages import (
     encode_datagrams,
 )
 from meshnode.cluster.membership.network import Network
+from meshnode.cluster.membership.old_members import OldMembers
 from meshnode.cluster.membership.peers_file import PeersFile, StoredPeer
 from meshnode.cluster.membership.program_lists import GetPrograms, ProgramLists
-from meshnode.cluster.membership.release_info import TAG, parse_release_info
+from meshnode.cluster.membership.release_info import PREVIOUS_RELEASE, TAG, parse_release_info
 from meshnode.cluster.membership.rtt import RoundTrips
+from meshnode.cluster.membership.seed_outcomes import SeedFailure
 from meshnode.cluster.membership.settings import LAN, Settings
 from meshnode.cluster.membership.swim import Swim
 from meshnode.cluster.membership.tcp_transport import TcpTransport
@@ -151,6 +153,7 @@ class Membership:
         self._conflict = ""  # the error message, once another process is known to hold this identity
         self._in_flight: set[asyncio.Task[None]] = set()
         self._channel_peers = ChannelPeers(introduce, forget)
+        self.old_members = OldMembers(record)
         self._round_trips = RoundTrips(settings.probe_interval_ticks * settings.tick_s)
         self._leave_complete: asyncio.Event | None = None
         self._source = ""  # source address of the datagram being processed
@@ -212,6 +215,7 @@ class Membership:
             self._transport, self._seal_join, self._enter, me.node_id, me.name, self.mesh_id, self._network
         )
         joining.expect = expect if self.mesh_id is None else None
+        joining.protocol_level = self.old_members.own_level
         joining.has_key = not isinstance(self._envelope, PlainEnvelope)
         try:
             entered = bool(addresses) and await joining.join(addresses, timeout_s)
@@ -280,7 +284,7 @@ class Membership:
 
     def members(self) -> list[Member]:
         """All known members, this node included, sorted by name."""
-        return self._swim.members()
+        return list(map(self.old_members.shown, self._swim.members()))
 
     def record(self, node_id: str) -> Record | None:
         """Return a member's latest record, or None if it is unknown."""
@@ -372,7 +376,7 @@ class Membership:
         self._run(self._current_core().probe_on_hint(node_id))
 
     def answer_push_pull(self, message: PushPull, caller: Caller) -> Exchange:
-        """Respond to a state exchange. Raises JoinError for another mesh, InvalidInput if malformed."""
+        """Respond to a state exchange. Raises JoinError if the sender may not join, InvalidInput if malformed."""
         if not self._joined:
             raise Unreachable("this node is still joining; retry shortly", retry_after_s=1.0)
         if message.mesh_id != self.mesh_id:
@@ -385,6 +389,8 @@ class Membership:
         except (msgspec.MsgspecError, ValueError) as error:
             raise InvalidInput(f"state exchange: {error}") from None
         self._run(effects)
+        if refusal := self.old_members.refusal(decoded.record):
+            raise JoinError(refusal)
         return answer
 
     def answer_channel_ping(self, message: ChannelPing, caller: Caller) -> Ack:  # noqa: ARG002 - responder signature
@@ -469,9 +475,9 @@ class Membership:
 
     def _publish(self, change: MemberChange) -> None:
         member = change.member
+        record = self._swim.record(member.node_id)
         if member.node_id != self._swim.me.node_id:
             if member.state in ("alive", "suspect"):
-                record = self._swim.record(member.node_id)
                 if member.address != self._source and self._channel_peers.is_new(member, record):
                     self._envelope.moved(member.address)
                 self._channel_peers.register(member, record)
@@ -479,7 +485,7 @@ class Membership:
                     self._peers_file.save_if_new(self.mesh_id, change)
             else:
                 self._channel_peers.unregister(member.node_id)
-        self._programs.publish(change, self._swim.record(member.node_id))
+        self._programs.publish(self.old_members.apply(change, record), record)
 
     def _start_request(self, peer: str, message: Exchange | Ping) -> None:
         if self.mesh_id is None or len(self._in_flight) >= _IN_FLIGHT_MAX or self._closed:
@@ -574,6 +580,9 @@ class Membership:
         """Accept or reject a join request, however it arrived."""
         if self._network is not None and (redirect := self._network.redirect(request)) is not None:
             return redirect
+        refusal = self.old_members.refused.get(request.node_id)
+        if refusal and not request.protocol_level:  # with a level, it has been upgraded since
+            return JoinRejection(request.nonce, self._swim.me.node_id, refusal, retry=False)
         mesh_id = self.mesh_id if self._joined else None
         if request.mesh_id not in ("", self.mesh_id) and self.on_other_mesh(request, mesh_id):
             mesh_id = None
@@ -595,6 +604,13 @@ class Membership:
 
     async def _enter(self, answer: JoinResponse) -> None:
         seed = read_answer(answer, self.mesh_id)
+        if self.old_members.refusal(seed):
+            release = parse_release_info(seed.tags.get(TAG, "")).release
+            raise SeedFailure(
+                f"{seed.name} runs meshnode {release}, which is too old for this node; upgrade its mesh to "
+                f"{PREVIOUS_RELEASE} first, or stop all of its nodes and upgrade them together",
+                final=True,
+            )
         before, self.mesh_id = self.mesh_id, answer.mesh_id
         try:
             if answer.holder is not None:

@@ -11,7 +11,7 @@ import socket
 from collections import Counter
 from collections.abc import Callable
 
-from meshnode.cluster.membership.messages import MAX_RECEIVED_BYTES, PACKET_BYTES
+from meshnode.cluster.membership.messages import PACKET_BYTES
 from meshnode.cluster.membership.udp_transport import SocketAddress, address_of, reachable_addresses
 from meshnode.core.addresses import split_address
 
@@ -128,7 +128,7 @@ class TcpTransport:
             while True:
                 async with asyncio.timeout(_IDLE_S):
                     length = int.from_bytes(await reader.readexactly(2), "big")
-                    if length > MAX_RECEIVED_BYTES:
+                    if length > PACKET_BYTES:
                         self.counters["dropped_malformed"] += 1
                         return
                     datagram = await reader.readexactly(length)

@@ -11,7 +11,7 @@ from meshnode.errors import Closed, Unreachable
 INTERNAL_PREFIX = "mesh."
 RETRY_AFTER_S = 0.5
 
-_MEMBERSHIP = "mesh.membership."
+MEMBERSHIP_PREFIX = "mesh.membership."
 TASK = "mesh.task"
 TOOL = "mesh.tool"
 _ROLE = "mesh.ecosystem.run"
@@ -44,7 +44,7 @@ class Admission:
 
     def assembling(self, command: str, _peer: str) -> None:
         """Accept only membership traffic: the other services are missing or not started."""
-        if not command.startswith(_MEMBERSHIP):
+        if not command.startswith(MEMBERSHIP_PREFIX):
             raise self._starting()
 
     def joining(self, command: str, _peer: str) -> None:

@@ -177,6 +177,8 @@ class CoreAssembly(msgspec.Struct, frozen=True, kw_only=True):
             authority=secured.authority if secured else None,
         )
         bound.network.attach(membership)
+        self.dispatch.refused_peers = membership.old_members.refused
+        self.directory.refused = membership.old_members.refused
         if config.gossip_transport == "tcp":
             forks.claim(self.directory, _gossip_connections)
         if secured is not None:

@@ -24,7 +24,7 @@ from meshnode.core.tracebacks import redacted_fault
 from meshnode.core.tracing import OpenSpan, SpanRecorder, await_within, last_opened_span
 from meshnode.errors import MeshError, Unreachable
 from meshnode.mesh import Caller, Event, R, Request, Responder
-from meshnode.node.core.admission import INTERNAL_PREFIX
+from meshnode.node.core.admission import INTERNAL_PREFIX, MEMBERSHIP_PREFIX
 from meshnode.node.core.coordination_calls import CoordinationCalls
 from meshnode.node.core.user_handlers import PLAIN_TYPES, UserHandler, UserHandlers
 from meshnode.node.core.user_handlers import Context as Context
@@ -53,6 +53,7 @@ class Dispatch:
         self._node_name = node_name
         # Called with (command, peer) before each request; raises MeshError to reject it. None accepts everything.
         self.admit: Callable[[str, str], None] | None = None
+        self.refused_peers: Mapping[str, str] = {}  # why only gossip is exchanged with a peer, by node id
         self._responders: dict[str, Callable[[Incoming], Reply]] = {}
         self._channel_by_command: dict[str, ChannelName] = {}
         self._decoders: dict[type, msgspec.msgpack.Decoder[Any]] = {}
@@ -108,6 +109,8 @@ class Dispatch:
 
     def handle(self, incoming: Incoming) -> Reply:
         """Handle an incoming request or cast."""
+        if self._is_refused(incoming.peer, incoming.command):
+            raise FaultError(redacted_fault(Unreachable(self.refused_peers[incoming.peer])))
         if self.admit is not None:  # before the lookup: a starting node has not registered every command yet
             try:
                 self.admit(incoming.command, incoming.peer)
@@ -125,6 +128,9 @@ class Dispatch:
             raise
         except BaseException as error:
             raise self._fault(error) from error
+
+    def _is_refused(self, peer: str, command: str) -> bool:
+        return peer in self.refused_peers and not command.startswith(MEMBERSHIP_PREFIX)
 
     def on_left(self, callback: Callable[[str], None]) -> None:
         """Register a callback that receives the peer whenever a link breaks."""
@@ -157,6 +163,8 @@ class Dispatch:
         context: Mapping[str, str] | None = None,
     ) -> Awaitable[bytes]:
         """Send a request with an already encoded body. `context` is sent along with the trace context."""
+        if self._is_refused(peer, command):
+            raise Unreachable(self.refused_peers[peer])
         channel, spans = self._channels.get(name) or self._channel(name), self.spans
         if spans is None:
             return channel.request(peer, command, body, timeout_s=timeout_s, context=context)

@@ -98,6 +98,7 @@ class MemberDirectory:
         self.on_namesake: Callable[[str], None] = lambda _: None  # a member has arrived under a name that is in use
         self.name_checks: dict[str, asyncio.Event] = {}  # the shared names whose members are being pinged
         self.unresponsive: set[str] = set()  # the ids of those that did not respond
+        self.refused: Mapping[str, str] = {}  # why a member that runs counts as dead, by id
 
     def apply(self, change: MemberChange) -> None:
         """Apply a membership change and notify watchers."""
@@ -201,6 +202,8 @@ class MemberDirectory:
         member = self._by_id.get(node_id)
         if member is None or member.state in ("alive", "suspect"):
             return
+        if node_id in self.refused:
+            raise Unreachable(self.refused[node_id]) from None
         at = self._gone_at.get(node_id)
         when = "" if at is None else f" {time.monotonic() - at:.0f} s ago"
         what = "died" if member.state == "dead" else "left the mesh"

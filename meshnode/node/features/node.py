@@ -177,7 +177,9 @@ class Node(CoreNode):
             state["consensus"].setdefault("problem", f"no leader: {problem}")
         conflict = self._name_conflicts.problem(self.name)
         name = {"name": {"status": "degraded", "problem": conflict}} if conflict else {}
-        return {**self._running().health(), **state, **name, "descriptors": file_descriptors.describe()}
+        refusals = "; ".join(self.directory.refused.values())
+        releases = {"releases": {"status": "degraded", "problem": refusals}} if refusals else {}
+        return {**self._running().health(), **state, **name, **releases, "descriptors": file_descriptors.describe()}
 
     def progress(self) -> list[dict[str, Any]]:
         """Return the status of this node's running and recent evaluations, as plain values."""

@@ -25,7 +25,7 @@ from meshnode.errors import MeshError
 from meshnode.mesh import Mesh
 from meshnode.state.replication.messages import LocateLeader
 from meshnode.state.replication.service import Replication
-from meshnode.state.replication.steadiness import NEVER, STEADY, best_rank, rank
+from meshnode.state.replication.steadiness import NEVER, best_rank, rank
 
 log = get_logger("meshnode.node")
 
@@ -91,7 +91,7 @@ class Succession:
             return bool(self._replication.statistics().get("has_forgotten"))
         alive = [one for one in self._mesh.members() if one.node_id in voters and one.state == "alive"]
         present = [one for one in alive if self._responds.get(one.node_id, one.name != me.name)]
-        return len(present) < len(voters) and (rank(me) or STEADY) <= best_rank(map(rank, present))
+        return len(present) < len(voters) and rank(me) <= best_rank(map(rank, present))
 
     def _pending(self) -> list[RunRecord]:
         voters = self._replication.status().voters

@@ -31,18 +31,16 @@ def traits(member: Member) -> dict[str, int]:
     return {description: weight for applies, description, weight in found if applies}
 
 
-def rank(member: Member) -> int | None:
-    """Return a member's rank; lower is steadier. None if its release does not report its traits."""
+def rank(member: Member) -> int:
+    """Return a member's rank; lower is steadier."""
     if member.role == "client" or member.voter == "never":
         return NEVER
-    if member.voter is None:
-        return None
     return STEADY if member.voter == "always" else sum(traits(member).values())
 
 
-def best_rank(ranks: Iterable[int | None]) -> int:
+def best_rank(ranks: Iterable[int]) -> int:
     """Return the worst rank that a node may have and still vote, given the ranks of the available replicas."""
-    return min((one for one in ranks if one is not None and one != NEVER), default=NEVER - 1)
+    return min((one for one in ranks if one != NEVER), default=NEVER - 1)
 
 
 def keeps_vote(member: Member) -> bool:
@@ -57,7 +55,7 @@ def is_intermittent(member: Member) -> bool:
 
 def is_memory_only(members: Iterable[Member]) -> bool:
     """Whether the votes go to nodes without a data directory, so that the shared state ends with their processes."""
-    steadiest = min((one for one in members if not one.retiring), key=lambda one: rank(one) or STEADY, default=None)
+    steadiest = min((one for one in members if not one.retiring), key=rank, default=None)
     return steadiest is not None and steadiest.diskless
 
 
@@ -68,6 +66,4 @@ def can_take_over(successor: Member, leaver: Member) -> bool:
     return, because the mesh would then have no leader until an operator recovers it.
     """
     theirs, own = rank(successor), rank(leaver)
-    if theirs is None or own is None:
-        return theirs != NEVER
     return theirs != NEVER and (leaver.diskless or leaver.batch_job or theirs <= max(own, _BATTERY))

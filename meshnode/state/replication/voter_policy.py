@@ -7,7 +7,7 @@
     a node retires          is removed; another voter is demoted if the count would be even
 
 An even number of voters tolerates no more failures than the odd number below it, so it occurs only to honor
-`--voter always`. A node of an older release has no rank: it neither displaces a voter nor is displaced.
+`--voter always`. A voter that the member list has forgotten neither displaces another nor is displaced.
 
 Invariant: the responsive voters are a majority of every new configuration. A configuration takes effect when it is
 appended, so one that depends on a sleeping laptop could not be undone.
@@ -50,12 +50,11 @@ def next_configuration(
     ready = [node for node in candidates if node in now.learners and node in level and node not in silent]
     if not staying and me in members:
         ready = [node for node in ready if can_take_over(members[node], members[me])]
-    best = best_rank(ranks.get(node) for node in (*healthy, *ready))
-    unranked = best_rank(ranks.get(node) for node in (*healthy, *candidates))  # never worse than any other node
+    best = best_rank(ranks[node] for node in (*healthy, *ready) if node in ranks)
+    unranked = best_rank(ranks[node] for node in (*healthy, *candidates) if node in ranks)  # never worse than another
 
     def rank_of(node: str) -> int:
-        known = ranks.get(node)
-        return unranked if known is None else known
+        return ranks.get(node, unranked)
 
     def priority(node: str) -> tuple[bool, bool, bool, bool, str]:
         return node not in pinned, node not in now.voters, node in silent, node != me, node
