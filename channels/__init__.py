@@ -43,8 +43,7 @@ unless it has opened its own. Unregistered peers may connect and send requests.
 **Heartbeats.** If the routing id announces heartbeats, the bound side responds to the first packet with one, and from
 then on both sides send one every 2 s. It is a frame of five bytes: 0xC1, and the credit (little-endian) for the packets
 read since the last one. A packet costs the length of its first frame plus 512. Senders stop when over 4 MiB are
-outstanding, so send an extra heartbeat at least every 512 KiB. Any connection is closed after 30 s of silence; a peer
-without these heartbeats may send ZMTP's instead.
+outstanding, so send an extra heartbeat at least every 512 KiB. Any connection is closed after 30 s of silence.
 
 **Packets.** One ZeroMQ message is one packet: a frame with the MessagePack array
 

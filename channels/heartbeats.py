@@ -1,8 +1,7 @@
 """Heartbeats and flow control for ZeroMQ connections, in place of ZeroMQ's own.
 
 libzmq aborts the process if it sends or answers a ZMTP heartbeat on a connection that broke while its receive queue was
-full (its issues 4364 and 3937). So we send none. Peers up to release 0.5.0 do, and libzmq always answers them. So the
-receive queue is also far longer than such a peer fills, and credit limits what the other peers put into it.
+full (its issues 4364 and 3937). So we send none. Credit limits what a peer puts into that queue.
 
 A heartbeat is an ordinary frame that returns the credit for the packets read since the previous one. The layers above
 never see it, so it does not keep an idle link open. Only peers that have announced heartbeats get any.
@@ -16,7 +15,6 @@ import struct
 from collections.abc import Callable
 
 from channels.spec import MIB, ChannelSpec
-from channels.tcp_state import silent_for_s
 from channels.timer_alignment import next_aligned_time
 from channels.wire import Path
 
@@ -91,10 +89,7 @@ class Heartbeats:
                 continue
             self.start()
             path.silent_intervals += 1
-            # Only the kernel sees the ZMTP heartbeats of an earlier release.
-            if path.silent_intervals > MAX_SILENT_INTERVALS and (
-                path.credit < math.inf or silent_for_s(path.source) > timeout_s
-            ):
+            if path.silent_intervals > MAX_SILENT_INTERVALS:
                 self._fail(path, f"nothing arrived for {timeout_s:g} s")
             else:
                 self.send(path)

@@ -1,26 +1,10 @@
-"""Reads and changes the state of the TCP connections that ZeroMQ owns, by descriptor."""
+"""Shuts down the TCP connections that ZeroMQ owns, by descriptor."""
 
 from __future__ import annotations
 
-import math
 import os
 import socket
-import struct
-import sys
 from contextlib import suppress
-
-#: `tcpi_last_data_recv` in Linux's `struct tcp_info`, in milliseconds.
-_LAST_DATA_RECEIVED = struct.Struct("=52xI")
-
-
-def silent_for_s(descriptor: int) -> float:
-    """Return the time since a connection last received data: inf if it is closed, and 0 if the system cannot tell."""
-    if sys.platform != "linux":
-        return 0.0
-    with suppress(OSError), _duplicate(descriptor) as connection:
-        info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _LAST_DATA_RECEIVED.size)
-        return int(_LAST_DATA_RECEIVED.unpack(info)[0]) / 1000
-    return math.inf
 
 
 def shut_down_inbound(descriptor: int, address: str) -> None:

@@ -111,10 +111,6 @@ async def splice(one: socket.socket, other: socket.socket) -> None:
             connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             if sys.platform == "linux":
                 connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, ACK_TIMEOUT_MS)
-                # We send no heartbeats to earlier releases, so TCP needs something else to acknowledge.
-                connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-                connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, ACK_TIMEOUT_MS // 2000)
-                connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, 1)
     pumps = _Pump(one, other, ended.release), _Pump(other, one, ended.release)
     try:
         before = -1

@@ -331,7 +331,7 @@ class RunRecords:
         """Return the record after the command, or the reason for rejecting it."""
         record = self.get(command.run_id)
         size = len(msgspec.msgpack.encode(command))
-        if isinstance(command, CreateSweepMember | CreateChildRun):  # as the replicas of earlier releases measure it
+        if isinstance(command, CreateSweepMember | CreateChildRun):  # stored logs were applied with this measure
             size -= len(msgspec.msgpack.encode(command.sweep_budget))
         if size > MAX_COMMAND_BYTES:
             return f"its description exceeds {MAX_COMMAND_BYTES} bytes; use shorter names"

@@ -2,8 +2,8 @@
 
 A leader stamps its instance id on what it sends, and attaches its lineage until a follower has its first entry. A node
 whose committed entries are not in that lineage has diverged: it leaves its log as it is, and neither votes nor
-campaigns until it hears from a leader of its own history or of a new epoch. Leaders of releases that send no instance
-id cannot be checked.
+campaigns until it hears from a leader of its own history or of a new epoch. Stored tenures without an instance id
+cannot be checked.
 """
 
 from __future__ import annotations

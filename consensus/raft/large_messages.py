@@ -2,7 +2,7 @@
 
 Heartbeats queue behind such a message. The leader therefore announces its size in a small message that goes ahead, and
 both sides allow for its transfer at `Settings.slowest_bytes_per_tick`. On a fast link the allowance ends unused a
-moment later, so it does not delay failover. Followers of earlier releases ignore the announcement.
+moment later, so it does not delay failover.
 """
 
 from __future__ import annotations

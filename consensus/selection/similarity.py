@@ -3,8 +3,7 @@
 A token is a run of ASCII letters, digits and underscores, or a single non-ASCII character. Tokenizing bytes makes the
 result independent of Python's Unicode version.
 
-It is frozen, because proofs of format 2 and rounds with an earlier release depend on it. Other rounds give `Chooser`
-the similarity that the optimizer uses.
+It is frozen, because proofs of format 2 depend on it. Rounds give `Chooser` the similarity that the optimizer uses.
 """
 
 from __future__ import annotations

@@ -116,7 +116,7 @@ def restore_backup(file: BinaryIO, contents: Contents, data_dir: Path, runs_url:
         if not store_id and any(record.run_id in contents.runs for record in contents.machine.runs):
             raise ConfigError("the backup has detached runs, which need an SQLite file or PostgreSQL; change --runs")
         has_jobs = any(record.spec.kind == JOB for record in contents.machine.runs)
-        if has_jobs and isinstance(store, SqlCopies) and not store.list_runs(limit=1):  # no earlier release uses it
+        if has_jobs and isinstance(store, SqlCopies):
             store.enable_chunks()
         epochs = _next_epochs(contents, store.fences() if isinstance(store, SqlCopies) else {})
         own = Copy(store_id, node_id)

@@ -16,7 +16,7 @@ from meshnode.evaluation.results import Spent
 from meshnode.evaluation.spending import spent_on
 from meshnode.mesh import Mesh
 
-FETCH_S = 0.5  # while the owner sends nothing: it is starting, unreachable or of an earlier release
+FETCH_S = 0.5  # while the owner sends nothing: it is starting, or unreachable
 SPEND_S = 3.0
 
 

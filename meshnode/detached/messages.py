@@ -129,7 +129,7 @@ class LiveProgress(msgspec.Struct):
 class PollOwner(Request[LiveProgress | None], array_like=True, frozen=True):
     """Requests a run's progress; None if the node is not working on it. wake: act on the latest record first.
 
-    owner: the node to pass the request on to; None if that fails. Releases up to 0.6.0 respond for themselves.
+    owner: the node to pass the request on to; None if that fails.
     """
 
     command: ClassVar[str] = "mesh.detached.poll"

@@ -33,7 +33,7 @@ async def reuse_rows(run: Run, source: RowSource, destinations: Sequence[Destina
     lacking = list(destinations)
     for destination in destinations:
         if destination.share is not None:
-            with suppress(MeshError):  # a node of an earlier release, or its copy is gone
+            with suppress(MeshError):  # its copy may be gone
                 shared = await destination.share(MAX_INDEX if last is None else last)
                 if last in (None, shared):
                     last = shared

@@ -125,7 +125,7 @@ def original_of(fields: Mapping[str, Any]) -> bytes | None:
 
 
 def serializable(fields: Mapping[str, Any]) -> dict[str, Any]:
-    """Return a dict that includes the original, for a node of `TYPES_LEVEL`. `as_mapping` reverses that."""
+    """Return a dict that includes the original, to send or store. `as_mapping` reverses that."""
     original = original_of(fields)
     return dict(fields) if original is None else {**fields, ORIGINAL: original}
 

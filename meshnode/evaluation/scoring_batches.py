@@ -2,8 +2,7 @@
 
 The first example of a batch, its leader, is scheduled as usual. Its first attempt takes the followers along, and
 returns their scores. A follower whose metric raised runs again by itself, and so do all of them if the attempt failed.
-Errors, timeouts, crashes and outages are therefore handled row by row, and a node of an earlier release can ignore the
-followers.
+Errors, timeouts, crashes and outages are therefore handled row by row.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
 """The models and programs that a personal key may use.
 
-The key's record has one list for both, in which a program is "program NAME". No model has such a name, so a node of an
-earlier release sees a key that is limited to models it lacks, and refuses it.
+The key's record has one list for both, in which a program is "program NAME". No model has such a name.
 """
 
 from __future__ import annotations

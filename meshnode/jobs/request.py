@@ -58,7 +58,7 @@ EXPOSED_VARIABLE = (
     "--env {name} seems to hold a key or password, which is stored unencrypted and can appear in the job's log; "
     "export it, and pass it with --secret {name} instead"
 )
-#: A JSON list for `JobRequest.submitters_secrets`. Nodes of earlier releases would reject that field in the body.
+#: A JSON list for `JobRequest.submitters_secrets`.
 HIDDEN_HEADER = "Meshnode-Hidden"
 MAX_NAMED = 8  # variables or files in a warning
 ECONOMY_FOR_S = 8 * 3600.0

@@ -2,8 +2,8 @@
 
 Content is written to unused parts before the list that refers to it, so a crash leaves the previous list whole.
 
-Release 7b1e5c0 knows only `FILES` and `FILE_CHUNKS`. A list that it has written there is newer than `RESULTS`. One with
-`is_copy` was written for it to read.
+Release 7b1e5c0 stored its files in `FILES` and `FILE_CHUNKS`. A list there is newer than `RESULTS`, unless it has
+`is_copy`.
 """
 
 from __future__ import annotations

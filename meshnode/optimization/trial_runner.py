@@ -183,7 +183,7 @@ class TrialRunner:
         if not candidate.collect:
             return await self.open(number, state, self._space.examples, **options)
         if self._space.traced:
-            state = state | teacher_keys(request.metric, request.threshold, fixed_demos(state))
+            state = state | teacher_keys(request.metric, fixed_demos(state))
             probes = GoodExamples()  # a copy, because other trials cannot score a teacher's response
             probes.extend(self._good_examples[str(state.get(MODEL))])
             options["good_examples"] = probes

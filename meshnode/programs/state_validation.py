@@ -14,8 +14,6 @@ from meshnode.core.text.suggestions import closest_match
 from meshnode.errors import AppError, InvalidInput
 from meshnode.state.variable_declarations import Variable, declared_as
 
-#: Coordinators of earlier releases recognize a program that accepts no state by this text.
-TAKES_NONE = "it was sent a state but takes none"
 _RESERVED_KEYS = ("variables", "instructions", "demos")
 #: The key of the mesh model that gets the program's chat requests. Programs may use "model" for their own purposes.
 MODEL = "mesh_model"

@@ -1,7 +1,4 @@
-"""Reads a client's warnings about the input of the run that it requests.
-
-They are in a header, because nodes of earlier releases reject unknown options.
-"""
+"""Reads a client's warnings about the input of the run that it requests, which are in a header."""
 
 from __future__ import annotations
 

@@ -141,7 +141,7 @@ class MeshRuns:
 
     async def _find(self, run: str, user: str) -> str:
         """Like `find`, among one user's runs, or among all if `user` is empty."""
-        params = {"limit": "5" if run == LAST else "200", "match": run, "user": user}  # earlier releases list all
+        params = {"limit": "5" if run == LAST else "200", "match": run, "user": user}
         listed = [one for one in await self.newest(params) if user in ("", user_in(one.get("by")))]
         if any(one["run_id"] == run for one in listed):
             return run

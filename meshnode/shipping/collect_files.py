@@ -342,7 +342,7 @@ def _walk(
                         continue
                     if layout is not None and not is_excluded and not is_dotenv(path):
                         layout.links[path] = str(real.relative_to(root))
-                    if not real.is_file():  # a link to a file is also sent as a copy, for hosts of earlier releases
+                    if not real.is_file():  # a link to a file is listed too, so that it can be a script or an import
                         continue
                 status = real.stat()
                 if stat.S_ISREG(status.st_mode):  # a socket or a pipe has nothing to send

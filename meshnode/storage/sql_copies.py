@@ -1,7 +1,6 @@
 """Fenced writes and paged reads of detached runs in an SQL run store.
 
-The extra tables are created on first use and leave the schema version alone, so that older releases can still share
-the database. That ends with `sql_chunks`.
+The extra tables are created on first use, and leave the schema version alone.
 """
 
 from __future__ import annotations
@@ -70,7 +69,7 @@ class SqlCopies(sql.SqlRuns):
         return self._run(prepare)
 
     def enable_chunks(self) -> None:
-        """Store large values as shared chunks from now on. Earlier releases can then no longer use the store.
+        """Store large values as shared chunks from now on.
 
         Does nothing for a database role that may not alter the tables. It stores values whole until their owner does.
         """

@@ -29,7 +29,7 @@ from meshnode.programs.isolation.module_state import ModuleState
 from meshnode.programs.isolation.program_copies import Built
 from meshnode.programs.nearest_demos import NearestIndex, retrieval_in
 from meshnode.programs.referenced_globals import ReferencedGlobals, names_in
-from meshnode.programs.state_validation import TAKES_NONE, check_keys, split_model, variables_of
+from meshnode.programs.state_validation import check_keys, split_model, variables_of
 from meshnode.programs.tasks.inputs import case_tolerant
 from meshnode.recovery import Reason
 from meshnode.workers.program_lifecycle import ProgramLifecycle, has_life_cycle
@@ -279,7 +279,8 @@ def _apply_state(instance: Any, values: Mapping[str, Any]) -> Mapping[str, Any] 
     if set(values) <= {"variables"}:
         return None  # variables are passed through the session
     raise AppError(
-        f"{TAKES_NONE}: give it load_state(state: dict), or an argument `state`", reason=Reason.TAKES_NO_STATE
+        "it was sent a state but takes none: give it load_state(state: dict), or an argument `state`",
+        reason=Reason.TAKES_NO_STATE,
     )
 
 

@@ -35,8 +35,8 @@ Process = dict[str, Any]  # see `meshnode.testing.processes`
 class ClusterRecord:
     """The contents of `cluster.json`.
 
-    nodes: each also has its "port", "data_dir", "key_file", "app", "folder" and "workers", unless an earlier release
-    started it. setup: the fields of `Setup`. kept: the value of --data-dir. scratch: the directory for all other data.
+    nodes: each also has its "port", "data_dir", "key_file", "app", "folder" and "workers".
+    setup: the fields of `Setup`. kept: the value of --data-dir. scratch: the directory for all other data.
     """
 
     def __init__(self) -> None:

@@ -102,7 +102,7 @@ def post_lines(
 ) -> Iterator[dict[str, Any]]:
     """Upload JSON lines while yielding the response's JSON lines; the last has a "result".
 
-    prefer: the `Prefer` header, which older nodes ignore. headers: further ones. timeout_s: the read timeout.
+    prefer: the `Prefer` header. headers: further ones. timeout_s: the read timeout.
 
     Raises errors from `chunks` or from the node. Closing the iterator disconnects, which cancels the request.
     """

@@ -40,7 +40,7 @@ def with_checked_reuse(packed: Package, node: MeshConnection) -> Package:
             print_status(f"reusing {get(node, f'/sweeps/{run}')['run']}")
             return packed
         found = post(node, f"/jobs/{run}/check-reuse", {"folder": readable(os.getcwd()), "variables": bases})
-    except MeshError:  # the submission reports the problem, unless this is a node of an earlier release
+    except MeshError:  # the submission reports the problem
         return packed
     print_reuse(reuse := msgspec.convert(found, Reuse))
     return replace(packed, request=msgspec.structs.replace(request, reuse=reuse.run))

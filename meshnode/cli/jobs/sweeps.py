@@ -11,7 +11,7 @@ from meshnode.cli.common.output import brief, print_json, print_pairs, print_sta
 from meshnode.cli.common.warning_output import mark_as_shown, print_once, print_warnings
 from meshnode.cli.connection.http_client import UPLOAD_S, get
 from meshnode.cli.connection.mesh_connection import MeshConnection
-from meshnode.cli.jobs.output import get_with_retries, resume_advice, save_results
+from meshnode.cli.jobs.output import get_with_retries, save_results
 from meshnode.cli.runs.detached import format_run_spend
 from meshnode.core.run_warnings import MAX_WARNINGS
 from meshnode.core.text.counts import counted
@@ -60,7 +60,7 @@ def print_sweep(table: dict[str, Any], *, as_json: bool, with_advice: bool = Tru
     for reason, affected in list(runs.items())[:MAX_REASONS]:
         print_status(f"{_name_runs(affected)}: {reason}")
     if with_advice and table.get("pause"):
-        print_status(resume_advice(table))
+        print_status(table["pause"]["advice"])
 
 
 def print_member_warnings(table: dict[str, Any]) -> None:
@@ -92,13 +92,13 @@ def wait_for_sweep(sweep: str, node: MeshConnection, out: Path | None, *, as_jso
         print_once("; ".join(filter(None, (ended, counts["reason"]))))
     print_sweep(table := get_sweep(sweep, node), as_json=as_json, with_advice=False)
     is_saved = out is None or _save(table, node, out)
-    missing = table.get("missing", 0)  # an earlier release does not know
+    missing = table["missing"]
     if left := missing + sum(one["status"] != "done" for one in table["members"]):
         advice = f"`meshnode logs RUN` has a job's output, and `meshnode submit --reuse {sweep} …` keeps the responses"
         outcome = "did not succeed"
         if table["status"] == "paused" and not missing:
             outcome = "are not done"
-            advice = resume_advice(table)
+            advice = table["pause"]["advice"]
         if table.get("unconfirmed_usd"):
             print_status(explain_unconfirmed(table["unconfirmed_usd"]))
         print_status(f"error: {left} of {counted(len(table['members']) + missing, 'job')} {outcome}; {advice}")

@@ -45,9 +45,8 @@ def add(
     """
     allowed = [model.strip() for given in models for model in given.split(",")]
     expires_in_s = None if expires is None else unix_time_of(expires, "--expires", future=True) - time.time()
-    body = {"name": name, "expires_in_s": expires_in_s, "models": allowed, "read": read}
-    if programs:  # nodes of earlier releases reject the field
-        body["programs"] = [program.strip() for given in programs for program in given.split(",")]
+    served = [program.strip() for given in programs for program in given.split(",")]
+    body = {"name": name, "expires_in_s": expires_in_s, "models": allowed, "programs": served, "read": read}
     created = post(node, "/models/keys", body)
     if warning := created.pop("warning", None):
         print_status(f"warning: {warning}")

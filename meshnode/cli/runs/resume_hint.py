@@ -97,7 +97,6 @@ def _next_budget(run: str | None, error: BudgetUsedUp) -> float | None:
         return error.advised_budget_usd
     option = _budget_option()
     given_usd = option and click.get_current_context().params.get(str(option.name))
-    # A node of an earlier release gives no advice.
     return advised_budget(given_usd) if given_usd else None
 
 

@@ -77,7 +77,7 @@ def list_(node: MeshConnection, as_json: bool) -> None:
     if not known:
         print_status("there are no variables yet; register one: meshnode vars register NAME TYPE INITIAL")
         return
-    holder_column = ["holder"] if any(each.get("holder") for each in known) else []  # older nodes omit the field
+    holder_column = ["holder"] if any(each.get("holder") for each in known) else []
     rows = [
         (
             each["name"],
@@ -327,7 +327,7 @@ def _line(change: dict[str, Any]) -> str:
         value = brief(value)
     what = f"{change['version']}  {change['name']}  {change['what']}  {value}"
     line = f"{what}  {_joined(change)}".rstrip()
-    if not change.get("missed"):  # older nodes omit this field
+    if not change.get("missed"):
         return line
     first, last = change["missed"]
     if last >= change["version"]:

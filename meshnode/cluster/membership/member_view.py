@@ -226,7 +226,7 @@ class MemberView:
             return False
         self._on_user_event(encode(event), event)
         if event.asks and not self.leaving:
-            # Resend our record: we may have just joined, and older releases respond only to known members.
+            # Resend our record: we may have just joined, and responses wait until we are known.
             self.broadcasts.membership.put(self.me.record.node_id, self.me.alive)
         return True
 
@@ -252,7 +252,7 @@ class MemberView:
         """Return the revocation list as state exchange entries, unless the peer's digest matches ours.
 
         A revoked node may never have had a record here, so each entry carries a minimal, outdated one of this node.
-        In every release `merge` ignores that and applies the claim, so nodes not yet upgraded receive the list too.
+        `merge` ignores that and applies the claim.
         """
         if peer_digest == self.revocations_digest():
             return []

@@ -1,7 +1,7 @@
 """Program names that do not fit a membership record.
 
-A record carries the names that fit, which is all that older releases see. If some are missing, it also has the digest
-of the whole list, and each peer fetches that list once.
+A record carries the names that fit. If some are missing, it also has the digest of the whole list, and each peer
+fetches that list once.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ class ProgramLists:
         self.own = sorted(programs)
         tags = {name: value for name, value in record.tags.items() if name != PROGRAMS_TAG}
         fitting: tuple[str, ...] = ()
-        for name in sorted(self.own, key=lambda name: name not in record.programs):  # older peers lose none
+        for name in self.own:
             more = (*fitting, name)
             size = len(encode(Alive(replace(record, tags=tags, programs=more))))
             if metadata_bytes(tags, more) > METADATA_BYTES or size > RECORD_BYTES - _SPARE_BYTES:
@@ -63,7 +63,7 @@ class ProgramLists:
                 self._store(self.own)
                 break
             fitting = more
-        return {"programs": tuple(sorted(fitting)), "tags": tags}
+        return {"programs": fitting, "tags": tags}
 
     def publish(self, change: MemberChange, record: Record | None) -> None:
         """Pass a change on. While a new list is being fetched, the member keeps its previous programs too."""

@@ -107,7 +107,7 @@ class AddressMonitor:
 
     def advertise_route(self, route: Route) -> None:
         """Advertise a virtual address, and resynchronize with its relay."""
-        # The endpoints only have to change with the relay. Older releases reject their scheme.
+        # The endpoints only have to change with the relay.
         channels = dict.fromkeys(CHANNEL_NAMES, f"relay://{route.member[:8]}")
         self._membership.advertise(route.address, channels, outbound_only=True)
         self._membership.reconnect(route.member)
@@ -156,7 +156,7 @@ class AddressMonitor:
                 await self._become_outbound_only(contact.endpoint, reason)
                 return
             except OSError as error:
-                # A client that can dial every channel needs no inbound connections, as in earlier releases.
+                # A client that can dial every channel needs no inbound connections.
                 if contact.over_tcp or outbound or self._membership.me.role != "client":
                     failure = f"TCP {contact.endpoint} cannot relay for it ({protocol.describe_failure(error)})"
                     raise SeedFailure(

@@ -1,6 +1,6 @@
 """Routes, and the virtual addresses of outbound-only members: "HANDLE.RELAY_ID.invalid:7700".
 
-The domain is reserved (RFC 6761), so older releases, which take it for a host name, never reach anything.
+The domain is reserved (RFC 6761), so it never resolves to a real host.
 """
 
 from __future__ import annotations

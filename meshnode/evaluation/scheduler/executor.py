@@ -239,7 +239,7 @@ class PlanExecutor:
     async def _check_overdue(self, call: _Call) -> None:
         """Give up on a call, unless its node has stopped the clocks of tasks or has tasks queued."""
         is_delayed = False
-        with suppress(MeshError):  # an older node, or one that has hung
+        with suppress(MeshError):  # the node may have hung
             query = HasDelayedTasks(call.within_s)
             is_delayed = await self._mesh.request(call.send.node, query, timeout_s=QUERY_TIMEOUT_S)
         if is_delayed:

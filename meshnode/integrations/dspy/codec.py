@@ -96,10 +96,7 @@ def encode_lossy(value: Any, classes: Classes, predictor_of: Signatures | None, 
 
 
 def encode_for_metric(value: Any, name: str = "") -> Any:
-    """Like `encode_lossy` without known classes, but the objects in a set keep their types too.
-
-    Release 0.8.0 takes such a set for an unknown type.
-    """
+    """Like `encode_lossy` without known classes, but the objects in a set keep their types too."""
     return _SetEncoder({}, None, False, name, []).encode(value, 0)
 
 

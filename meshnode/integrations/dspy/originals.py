@@ -1,6 +1,6 @@
 """Carries what an example loses when it becomes plain fields: its objects, and which fields are inputs.
 
-The plain fields are what runs store, hash and show, and what earlier releases read. An `Original` is sent beside them.
+The plain fields are what runs store, hash and show. An `Original` is sent beside them.
 """
 
 from __future__ import annotations

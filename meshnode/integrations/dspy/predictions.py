@@ -15,7 +15,7 @@ from meshnode.core.serialization import pack, unpack
 from meshnode.core.user_types import StandIn, stand_ins
 from meshnode.errors import InvalidInput
 from meshnode.evaluation.metrics.arguments import RETURN_VALUE
-from meshnode.integrations.dspy.codec import Classes, decode, encode_for_metric, encode_lossy, fields_of
+from meshnode.integrations.dspy.codec import Classes, decode, encode_for_metric, fields_of
 from meshnode.integrations.dspy.originals import classes_known_to, has_objects
 from meshnode.integrations.dspy.predictor_inputs import convert_predictor_inputs
 from meshnode.integrations.dspy.program_types import (
@@ -51,11 +51,7 @@ class DspyPrediction(TypedPrediction):
 
     def packed_objects(self, example: Any) -> bytes:
         """Serialize the objects. One that cannot be sent is left to its plain field."""
-        values = self.objects(example)
-        if current_options().returns_labels:
-            return pack(encode_for_metric(list(values)))
-        warn(*values.warnings)
-        return pack(encode_lossy(list(values[:3]), {}, None, "", []))
+        return pack(encode_for_metric(list(self.objects(example))))
 
 
 class _StoredPrediction(DspyPrediction):

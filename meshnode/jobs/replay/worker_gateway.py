@@ -20,7 +20,7 @@ import httptools
 
 from channels import forks
 from consensus.machines.runs import RunRecord
-from meshnode.errors import MeshError, UnknownMethod, Unreachable
+from meshnode.errors import MeshError, Unreachable
 from meshnode.gateway.app import MAX_BODY
 from meshnode.jobs.parts import KIND
 from meshnode.jobs.replay.notes import NOTES_VARIABLE
@@ -83,7 +83,7 @@ class WorkerGateway:
                 else:
                     self._on_held(self._run_id, update)
         except (MeshError, OSError) as error:
-            failure = error if isinstance(error, UnknownMethod) else Unreachable(f"cannot join the job: {error}")
+            failure = Unreachable(f"cannot join the job: {error}")
         finally:
             self._broken += 1
             if not self.opened.done():
@@ -180,7 +180,7 @@ class WorkerGateways:
         self._open: dict[tuple[str, int], WorkerGateway] = {}
 
     async def join(self, run_id: str, epoch: int = 0) -> WorkerGateway:
-        """Connect to a job's attempt. Raises Unreachable, or UnknownMethod if its host has an earlier release."""
+        """Connect to a job's attempt. Raises Unreachable."""
         state = self._mesh.state
         if (record := state.machine.runs.get(run_id)) is None or record.epoch < epoch:
             await state.barrier("linearizable")
@@ -197,8 +197,7 @@ class WorkerGateways:
     async def backend_for(self, run_id: str) -> Backend | None:
         """Return the way to a job's gateway, for a deployed program that the job pays for. None for another run."""
         if (record := self._mesh.state.machine.runs.get(run_id)) is not None and record.spec.kind == KIND:
-            with suppress(UnknownMethod):
-                return (await self.join(run_id)).relay.ask
+            return (await self.join(run_id)).relay.ask
         return None
 
     async def close(self) -> None:

@@ -31,7 +31,7 @@ else:
 GATEWAY_VARIABLE = "_MESHNODE_JOB_GATEWAY"  # its URL, ending in the attempt's key
 DIRECT_VARIABLE = "_MESHNODE_JOB_DIRECT"
 ECONOMY_VARIABLE = "_MESHNODE_JOB_ECONOMY"
-MAX_UPLOAD_VARIABLE = "_MESHNODE_JOB_MAX_UPLOAD"  # in bytes; the gateways of earlier releases take no uploads
+MAX_UPLOAD_VARIABLE = "_MESHNODE_JOB_MAX_UPLOAD"  # in bytes
 ROUTE = "to"
 TARGET_HEADER = "x-meshnode-target"
 CHECK_HEADER = "x-meshnode-check"  # "own", "vacant" or "send": a question about the target, answered by 200 or 403
@@ -168,7 +168,7 @@ def may_bypass(problem: str) -> bool:
 
 
 def first_size(key: bytes, value: Any) -> Any:
-    """See `JobSizes`. Blocks. A host of an earlier release takes this for a check, and responds without a value."""
+    """See `JobSizes`. Blocks."""
     reply = _ask(f"{SIZE_QUESTION} {key.hex()} {json.dumps(value)}", "http://localhost/", "")
     return json.loads(reply.partition(b"\r\n\r\n")[2]).get("value")
 

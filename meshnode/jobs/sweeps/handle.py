@@ -22,7 +22,6 @@ from meshnode.errors import InvalidInput, MeshError, MeshTimeout
 from meshnode.evaluation.results import Spent
 from meshnode.evaluation.spending import spent_by_run
 from meshnode.jobs.handle import JobHandle
-from meshnode.jobs.sweeps.grid import hide_in_values
 from meshnode.jobs.sweeps.reports import MemberReport, collect_reports, report_of
 from meshnode.jobs.sweeps.table import SweepMember, SweepStatus
 from meshnode.jobs.terms import Prices
@@ -247,7 +246,7 @@ class SweepHandle:
             status=status.status,
             reason=status.reason or report.warning,
             cost_usd=0.0 if spent is None and report.is_free else cost,
-            values=hide_in_values(report.values),  # a node of an earlier release reports them unredacted
+            values=report.values,
             score=report.score if is_done else None,
             score_from=report.score_from if is_done else "",
             seconds=report.seconds,

@@ -49,10 +49,10 @@ class _Refused(NamedTuple):
     reservation: int = 0
 
 
-class TakeBudgetRefusal(Request[tuple[Any, ...] | None], array_like=True, frozen=True):
+class TakeBudgetRefusal(Request[_Refused | None], array_like=True, frozen=True):
     """Request for the last rejection of a run on a node, which then forgets it.
 
-    with_reservation: earlier releases send and accept only the other two fields.
+    with_reservation: only 0.9.0 reads it, and would otherwise omit the reservation.
     """
 
     command: ClassVar[str] = "mesh.models.budget.refusal"
@@ -93,9 +93,8 @@ class BudgetRefusals:
         if len(self._by_run) > MAX_RUNS:
             del self._by_run[next(iter(self._by_run))]
 
-    def _take(self, request: TakeBudgetRefusal, _caller: Caller) -> tuple[Any, ...] | None:
-        refused = self._by_run.pop(request.run_id, None)
-        return refused if refused is None or request.with_reservation else refused[:2]
+    def _take(self, request: TakeBudgetRefusal, _caller: Caller) -> _Refused | None:
+        return self._by_run.pop(request.run_id, None)
 
     async def _room(self, account: str) -> BudgetRoom | None:
         if account.startswith(USER) and account.endswith(COPY_SUFFIX):

@@ -10,14 +10,12 @@ import sqlite3
 import string
 import time
 from pathlib import Path
-from typing import Any, ClassVar, Literal, TypeAlias
+from typing import Literal, TypeAlias
 
 import msgspec
 
-from channels.transport import ChannelName
 from meshnode.core.host import failed_writes
 from meshnode.errors import StorageError
-from meshnode.mesh import Request
 from meshnode.models.limits.spend_database import KEY, SpendDatabase, month_hours
 from meshnode.models.request_types import Origin, Usage
 
@@ -94,12 +92,8 @@ class SpendTotal(msgspec.Struct, array_like=True, frozen=True):
         )
 
 
-class GetSpend(Request[list[SpendTotal]], array_like=True, frozen=True):
-    """Request for a node's spending since a Unix time, highest cost first. The other fields filter the names."""
-
-    command: ClassVar[str] = "mesh.models.spent"
-    channel: ClassVar[ChannelName] = "coordination"
-    reply: ClassVar[Any] = list[SpendTotal]
+class GetSpend(msgspec.Struct, array_like=True, frozen=True):
+    """A query for the spending since a Unix time, highest cost first. The other fields filter the names."""
 
     by: By = "model"
     since: float = 0.0

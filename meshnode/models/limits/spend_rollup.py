@@ -3,7 +3,7 @@
 Every node rolls up its own records and its copies independently. A copy may lack some hours, so a monthly row is a
 lower bound, and two of them merge like hourly rows: the larger one wins. A monthly row supersedes its hourly rows.
 
-Monthly rows have their own table. An earlier release would replicate them as hourly rows, and count the month twice.
+Monthly rows have their own table.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 Such a request draws a ticket, as in Lamport's bakery algorithm, and its node announces it to the others. They stop
 leasing tokens from that account until the ticket is withdrawn or expires. Tickets are advisory and not replicated: a
-lost message or a node of an older release affects fairness, never a limit. No I/O.
+lost message affects fairness, never a limit. No I/O.
 """
 
 from __future__ import annotations

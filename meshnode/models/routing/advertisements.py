@@ -39,7 +39,7 @@ class Offer(msgspec.Struct, array_like=True, frozen=True):
     unknown. answered, failed: request counts since the endpoint opened. hedge: slow requests may be hedged. usd_in,
     usd_out: dollars per million tokens, negative if unknown. chooses: this is a model group (`model_groups`).
     upstream: a `fingerprint` of the server and its model, for cache keys. timeout_s: the longest a response may take.
-    Nodes of earlier releases send neither. servers, servers_failing: the counts in a `server_pool`.
+    servers, servers_failing: the counts in a `server_pool`.
     is_self_hosted: no vendor bills for it, and its node accepts Ollama's format. is_leaving: it is gone because its
     node is stopping.
     """
@@ -73,7 +73,7 @@ class NodeOffers(msgspec.Struct, array_like=True, frozen=True):
 
 
 class GetOffers(Request[list[NodeOffers]], array_like=True, frozen=True):
-    """Request for a member's own offers and those that it holds for `nodes`. None, and earlier releases, give all.
+    """Request for a member's own offers and those that it holds for `nodes`. None gives all.
 
     is_current: its own are those of this moment. The advertised ones lag behind a reload.
     """

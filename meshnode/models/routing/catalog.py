@@ -39,7 +39,7 @@ class GetModelLimits(Request[dict[str, ModelLimits]], array_like=True, frozen=Tr
 
 
 class ModelCatalog:
-    """Queries local and remote endpoints. Unreachable peers and those of earlier releases are skipped."""
+    """Queries local and remote endpoints. Unreachable peers are skipped."""
 
     def __init__(self, mesh: Mesh, local: Mapping[str, LocalEndpoint], peers: RemoteEndpoints) -> None:
         self._mesh = mesh

@@ -13,7 +13,7 @@ from urllib.parse import urlsplit
 import msgspec
 
 from channels.transport import ChannelName
-from meshnode.errors import MeshError, UnknownMethod, Unreachable
+from meshnode.errors import MeshError, Unreachable
 from meshnode.mesh import Mesh, Request
 
 if TYPE_CHECKING:
@@ -87,7 +87,7 @@ async def servers_behind(mesh: Mesh, node_id: str, offer: Offer) -> set[str]:
     """Return the fingerprint of an offer and those of its pool's servers, so that a pool that grows still matches."""
     found = [offer.upstream]
     if offer.servers > 1:
-        with suppress(MeshError):  # a departing node, or one of an earlier release
+        with suppress(MeshError):  # a departing node
             found += await mesh.request(node_id, GetPoolServers(offer.model), timeout_s=REQUEST_TIMEOUT_S)
     return {one.hex() for one in found if one}
 
@@ -139,7 +139,7 @@ class UpstreamDirectory:
         for endpoint in self._endpoints_of(model):
             offer = endpoint.offer()
             if with_groups or not offer.chooses:
-                with suppress(MeshError):  # a departing node, or one of an earlier release
+                with suppress(MeshError):  # a departing node
                     found.update(self._names.get(offer.upstream) or await self._fetch_names(endpoint.node_id, offer))
         return found
 
@@ -162,7 +162,7 @@ class UpstreamDirectory:
         if key not in self._parts:
             parts: set[str] = set()
             if offer.chooses:
-                with suppress(MeshError):  # a departing node, or one of an earlier release
+                with suppress(MeshError):  # a departing node
                     request = GetGroupMembers(offer.model)
                     parts = set(await self._mesh.request(node_id, request, timeout_s=REQUEST_TIMEOUT_S))
             else:
@@ -197,15 +197,12 @@ class UpstreamDirectory:
     async def find(self, model: str, *, with_groups: bool = True) -> Upstream | None:
         """Return the upstream that a model's endpoints share. Raises Unreachable if none of their nodes responds."""
         found: list[Upstream | None] = []
-        has_response = False
         for endpoint in self._endpoints_of(model):
             offer = endpoint.offer()
             if with_groups or not offer.chooses:
-                try:
+                with suppress(MeshError):  # a departing node
                     found.append(self._known.get(offer.upstream) or await self._fetch(endpoint.node_id, offer))
-                except MeshError as error:  # a departing node, or one of an earlier release
-                    has_response |= isinstance(error, UnknownMethod)
-        if not found and not has_response:
+        if not found:
             raise Unreachable(f"no node describes the model {model!r}")
         return common_upstream(found)
 

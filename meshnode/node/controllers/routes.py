@@ -81,7 +81,7 @@ async def _allow(node: ServedNode, kind: str, wanted: AdviceAction) -> list[str]
         raise InvalidInput(f"no live node is named {wanted.node!r}; {hint}see `meshnode members`")
     done = await _fan_out(node, members, ConfigureController(kind, values))
     if not done:
-        raise InvalidInput("none of these nodes has controllers: they are clients, or of an older release")
+        raise InvalidInput("none of these nodes has controllers, because they are clients")
     return [member.name for member, _ in done]
 
 

@@ -39,7 +39,7 @@ class _CoordinationBarrier(DeliveryBarrier, frozen=True):
 def drain_timeout_s(config: Config, *, graceful: bool) -> float:
     """The time limit of a drain. graceful: an operator requested it, as opposed to the host program closing the node.
 
-    `leave_timeout_s` was this limit in earlier releases, so it applies if only that is set.
+    `leave_timeout_s` applies if only that is set.
     """
     given = config.model_fields_set
     if "drain_timeout_s" in given or (graceful and "leave_timeout_s" not in given):

@@ -300,7 +300,7 @@ class CoreNode:
             return "leaving"
         return "serving" if self._joined else "joining"
 
-    standing = phase  # its name in earlier releases
+    standing = phase
 
     @property
     def failure(self) -> Exception | None:

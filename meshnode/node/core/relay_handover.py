@@ -7,7 +7,7 @@
                       ReplaceLink ------------>   send on that link from now on
       <- response
 
-Without another relay, or for a peer of an earlier release, the member waits until the work in flight has finished.
+Without another relay, the member waits until the work in flight has finished.
 Only the inference channel is moved: coordination retransmits on a new link, and the others tolerate loss.
 """
 

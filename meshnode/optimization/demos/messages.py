@@ -107,8 +107,8 @@ class SelectionUpdate(msgspec.Struct, frozen=True):
 class SelectDemos(Request[SelectionUpdate], array_like=True, frozen=True):
     """A request to run `Demos.select` on the receiving node. train: a packed list of examples.
 
-    The response streams progress updates and ends with the selection. derives_deadline: `deadline_s` is only for a
-    node of an earlier release; others have no deadline then. options: see `RemoteSelectOptions`.
+    The response streams progress updates and ends with the selection. deadline_s: None for no deadline.
+    options: see `RemoteSelectOptions`.
     warnings: the caller's own, about its input. Unless this is None, new ones are streamed as they arise.
     data: packed `InlineData`, if any.
     """
@@ -120,13 +120,12 @@ class SelectDemos(Request[SelectionUpdate], array_like=True, frozen=True):
     train: bytes
     k: DemoCount = DEFAULT_K
     metric: str = "exact"
-    deadline_s: float = 60.0
+    deadline_s: float | None = None
     threshold: float | None = 0.5
     weights: Weights | None = None
     state: bytes = b""
     labelled: int = 16
     runs: int = RUNS
-    derives_deadline: bool = False
     options: dict[str, Any] = msgspec.field(default_factory=dict)
     warnings: list[str] | None = None
     data: bytes = b""

@@ -105,7 +105,7 @@ class RoundEvaluations:
     def teacher_state(self, labeled: Sequence[Mapping[str, Any]]) -> bytes | None:
         """Return the state in which a DSPy program's runs make demos. It sees the first of these examples."""
         spec = self._spec
-        keys = teacher_keys(spec.metric, spec.threshold, labeled[: spec.labelled])
+        keys = teacher_keys(spec.metric, labeled[: spec.labelled])
         if spec.teaching is not None and spec.teaching.state:
             return to_common_json(msgspec.json.decode(spec.teaching.state) | keys, fields_or_text)
         return self.state({"demos": self.base.get("demos", []), **keys})

@@ -209,7 +209,7 @@ class Demos:
                     k=message.k,
                     metric=message.metric,
                     weights=message.weights,
-                    deadline_s=None if message.derives_deadline else message.deadline_s,
+                    deadline_s=message.deadline_s,
                     threshold=UNSET if message.threshold == THRESHOLD else message.threshold,
                     state=msgspec.json.decode(message.state) if message.state else None,
                     labelled=message.labelled,

@@ -33,7 +33,7 @@ import msgspec
 
 from consensus.machines.rounds import RoundState
 from consensus.selection.ranking import MAX_SCORE
-from meshnode.errors import InvalidInput, MeshError, UnknownMethod
+from meshnode.errors import InvalidInput, MeshError
 from meshnode.mesh import Mesh, Request
 from meshnode.optimization.demos.estimate import ahead_budget, run_limit
 from meshnode.optimization.demos.pace import is_too_slow
@@ -245,7 +245,7 @@ class SharedScoring:
             one.asked.discard(peer)
 
     async def _request(self, peer: str, request: ScoreRuns) -> Reports:
-        """Return a validator's reports so far. Exclude it if it has left, misbehaves, or has an earlier release."""
+        """Return a validator's reports so far. Exclude it if it has left or misbehaves."""
 
         def is_valid(position: int, report: Outcome | str) -> bool:
             if isinstance(report, str):
@@ -255,7 +255,7 @@ class SharedScoring:
         for _ in range(MAX_ERRORS):
             try:
                 found = await self._mesh.request(peer, request, timeout_s=REQUEST_S)
-            except (InvalidInput, UnknownMethod, msgspec.ValidationError):
+            except (InvalidInput, msgspec.ValidationError):
                 break
             except MeshError:
                 await asyncio.sleep(POLL_S)

@@ -15,12 +15,11 @@ from meshnode.optimization.demos.provenance import encode_demo
 from meshnode.optimization.demos.round_spec import BOOTSTRAP, PREDICTED, SCORED
 
 
-def teacher_keys(metric: str | Metric, threshold: float | None, labeled: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
+def teacher_keys(metric: str | Metric, labeled: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
     """Return the state keys that make each run a teacher's. It sees the labeled examples, except the run's own."""
     shown = [fields_of(encode_demo(one)) for one in labeled]
     options = {
         "metric": metric if isinstance(metric, str) else NO_METRIC,
-        "threshold": threshold,  # only workers of earlier releases read it
         "labelled": fitting(shown, MAX_SET_BYTES) or shown[:1],
     }
     return {BOOTSTRAP: options}
@@ -28,7 +27,7 @@ def teacher_keys(metric: str | Metric, threshold: float | None, labeled: Sequenc
 
 def teacher_score(response: Mapping[str, Any]) -> float:
     """Return the score that a named metric has given a teacher's run."""
-    return float(response.get(SCORED, 1.0))  # earlier releases return only the demos that they accept
+    return float(response.get(SCORED, 1.0))  # old rows have only the demos that were accepted
 
 
 def teacher_metric(metric: str | Metric) -> Metric:

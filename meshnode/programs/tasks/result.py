@@ -23,7 +23,7 @@ class TaskError(msgspec.Struct, array_like=True, frozen=True):
     """An exception raised by the program or metric, without meshnode's traceback frames.
 
     code: decides how the error is handled. It is the code of the failed model request behind the exception, such as
-        "http_500", or else the exception's own code or type name. Earlier releases leave it empty.
+        "http_500", or else the exception's own code or type name. Old rows have none.
     refusal: the gateway's message about that request, which the exception may have reworded.
     is_provisional: the run stopped before the error was final, so resuming it tries the row again.
     run_id: that of `BudgetUsedUp`, if this is its code.

@@ -32,11 +32,10 @@ function drawComparison(found) {
     ...(found.duplicates ? [["duplicates, no further evidence", String(found.duplicates)]] : []),
     ...(typeof found.p_value === "number" ? [["exact test", `p = ${found.p_value.toPrecision(2)}`]] : []),
   ]);
-  // Nodes of earlier releases send neither field.
-  const conditions = Object.entries(found.conditions ?? {}).map(([name, values]) => [name, values.map(isolate).join(" → ")]);
+  const conditions = Object.entries(found.conditions).map(([name, values]) => [name, values.map(isolate).join(" → ")]);
   $("versus-conditions").hidden = !conditions.length;
   $("versus-conditions-list").replaceChildren(fieldsOf(Object.fromEntries(conditions)));
-  const mixed = (found.mixed ?? []).flatMap((changes, i) => (changes.length ? [`Run ${found.runs[i].run_id} is mixed: ${changes.map(isolate).join("; ")}.`] : []));
+  const mixed = found.mixed.flatMap((changes, i) => (changes.length ? [`Run ${found.runs[i].run_id} is mixed: ${changes.map(isolate).join("; ")}.`] : []));
   $("versus-mixed").hidden = !mixed.length;
   setText($("versus-mixed"), mixed.join(" "));
   set($("versus-chart"), "hidden", differ.length > 0);

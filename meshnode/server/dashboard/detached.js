@@ -8,7 +8,7 @@ const ALL_FAILED = "all rows failed";
 const RUN_STATES = { done: "alive", running: "opening", paused: "paused", failed: "dead", [ALL_FAILED]: "dead" }; // reuses the member state colors
 const PILL_STATES = { done: "good", paused: "paused", failed: "bad", [ALL_FAILED]: "bad" };
 
-// A killed run still has the state "running". `standing` distinguishes the two, but older releases do not send it.
+// A killed run still has the state "running". `standing` distinguishes the two.
 function runStatusOf(run) {
   const status = run.standing ?? run.state;
   const hasOnlyFailures = run.kind !== "job" && run.failed > 0 && run.failed === (run.done ?? run.examples);

@@ -307,7 +307,7 @@ function drawFigures(run) {
   if (run.by) displayed.push(["by", run.by]);
   const spent = run.progress?.spent ?? run.summary.spent;
   if (spent) displayed.push(["spent", spentOf(spent)]);
-  if (run.models?.length) displayed.push([isSelection(run) ? "models, for the held-out test with and without demos" : "models", formatModelUsage(run.models)]); // older releases do not send this field
+  if (run.models?.length) displayed.push([isSelection(run) ? "models, for the held-out test with and without demos" : "models", formatModelUsage(run.models)]);
   if (run.summary.nodes) displayed.push(["nodes", String(Object.keys(run.summary.nodes).length)]);
   drawStats($("about-figures"), displayed);
 }

@@ -7,7 +7,7 @@ const byRank = (a, b) => b.examples - a.examples || b.score - a.score;
 // Two decimals could hide the difference between two fractions.
 const formatJobScore = (score) => (Math.abs(score) < 1 && Number(score.toFixed(2)) !== score ? String(Number(score.toPrecision(4))) : score.toFixed(2));
 
-// Return the best score as a pair for `drawStats`, or null. Older releases send no history.
+// Return the best score as a pair for `drawStats`, or null.
 function bestScoreOf(run, label = "best score") {
   const [best] = [...(run.score_history?.evaluations ?? [])].sort(byRank);
   return best ? [`${label}, on ${counted(best.examples, "example")}`, best.score.toFixed(2)] : null;

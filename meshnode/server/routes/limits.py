@@ -45,7 +45,6 @@ from meshnode.server.routes import node_of
 
 MAX_BODY_BYTES = 64 * 1024
 REQUEST_TIMEOUT_S = 5.0
-_UNCONFIRMED = ("unconfirmed_usd", "cut_off_usd")  # the second is the name in earlier releases
 
 
 async def list_limits(request: Request) -> Response:
@@ -127,7 +126,7 @@ async def get_spend(request: Request) -> Response:
                 "prompt_tokens": one.prompt,
                 "completion_tokens": one.completion,
                 "unpriced_calls": one.unpriced,
-                **(dict.fromkeys(_UNCONFIRMED, one.cut_off / NANO) if one.cut_off else {}),
+                **({"unconfirmed_usd": one.cut_off / NANO} if one.cut_off else {}),
             }
             for one in ordered
         ]
@@ -135,7 +134,7 @@ async def get_spend(request: Request) -> Response:
 
 
 def _spelling_in_use(machine: Machine, account: str) -> str:
-    """Return a user's account as the ledger or else its key spells it, since earlier releases compare exactly."""
+    """Return a user's account as the ledger or else its key spells it, since the ledger compares exactly."""
     known, key = machine.ledger.spellings(account), machine.api_keys.of_user(account.removeprefix(USER))
     if known:
         return account if account in known else known[0]

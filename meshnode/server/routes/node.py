@@ -107,7 +107,7 @@ async def leave(request: Request) -> Response:
     node = node_of(request)
     remaining = await node.retire(force=request.query_params.get("force") in ("true", "1"))
     if remaining:
-        remaining.setdefault("needed_by", [])  # only an earlier release omits it
+        remaining.setdefault("needed_by", [])
     state = request.app.state
     if not hasattr(state, "leaving"):
         state.leaving = asyncio.get_running_loop().create_task(node.drain(), name="leave")

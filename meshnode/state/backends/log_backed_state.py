@@ -90,7 +90,7 @@ class LogState:
         self.spans: SpanRecorder | None = None
         self.freshness = Freshness(self.follow, lambda: None if self.trouble is None else str(self.trouble))
         self._log = backend
-        if isinstance(backend, MemoryLog):  # an earlier release that shares any other log would drop newer state
+        if isinstance(backend, MemoryLog):  # any other log may be shared with 0.9.0, which applies it in format 2
             self.machine.format = formats.NEWEST
         self._at = LogPosition(0, "")
         self._past: deque[LogPosition] = deque(maxlen=POSITION_HISTORY)

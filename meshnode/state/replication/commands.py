@@ -53,8 +53,7 @@ class MachineCommandCodec:
     def size(self, command: Command) -> int | None:
         """Estimate the size of a packable Set, or return None for any other command.
 
-        Commands that might fail to encode are not packed, so that the error affects only their own caller. Nor is JSON,
-        because earlier releases would skip the whole batch.
+        Commands that might fail to encode are not packed, so that the error affects only their own caller. Nor is JSON.
         """
         if type(command) is not Set or command.metadata or command.version:
             return None

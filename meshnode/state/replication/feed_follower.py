@@ -81,7 +81,7 @@ class FeedFollower:
         send_one_way: Callable[[str, bytes], object],
         caught_up: Callable[[], None] = lambda: None,
         on_replicas: Callable[[Replicas], None] = lambda _: None,
-        check: Callable[[str, Lineage | None, int, bool], None] = lambda *_: None,
+        check: Callable[[str, Lineage, int, bool], None] = lambda *_: None,
     ) -> None:
         self._check = check
         self._on_replicas = on_replicas
@@ -244,7 +244,8 @@ class FeedFollower:
         chunks: list[bytes] = []
         clock = asyncio.get_running_loop().time
         led_at = clock()
-        lineage, source_index = None, 0
+        lineage = Lineage()  # until the first part, which has the history
+        source_index = 0
         try:
             async for part in parts:
                 if not self._is_needed():

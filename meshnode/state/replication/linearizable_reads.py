@@ -4,7 +4,7 @@ Reads are batched into rounds, and a round's request is always sent after its re
 pipelined.
 
 The request goes to the leader over the write path, which takes a third of the time of an ordinary request. If the peer
-does not support that or has no index, a `messages.Barrier` request is used instead.
+has no index, a `messages.Barrier` request is used instead.
 """
 
 from __future__ import annotations

@@ -41,7 +41,7 @@ logger = get_logger("meshnode.wal")
 
 
 class _About(Configuration, frozen=True):
-    """A snapshot file's metadata. Earlier releases read it as a `Configuration`, and ignore the last field."""
+    """A snapshot file's metadata. Old files lack the last field."""
 
     lineage: Lineage | None = None
 

@@ -8,7 +8,6 @@ A crash before the update leaves the old app active. Concurrent pushes are rejec
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import Awaitable, Callable, Collection, Coroutine
 from contextlib import suppress
 from pathlib import Path
@@ -78,8 +77,8 @@ class DeployApp(Request[DeployResult], array_like=True, frozen=True):
     reply: ClassVar[type[DeployResult]] = DeployResult
 
     files: list[File]
-    skip_build: bool = False  # only load the app
-    push: Push | None = None  # earlier releases send none
+    skip_build: bool  # only load the app
+    push: Push
 
 
 class RollBackApp(Request[DeployResult], array_like=True, frozen=True):
@@ -89,7 +88,7 @@ class RollBackApp(Request[DeployResult], array_like=True, frozen=True):
     channel: ClassVar[ChannelName] = "coordination"
     reply: ClassVar[type[DeployResult]] = DeployResult
 
-    push: Push | None = None
+    push: Push
 
 
 class FetchApp(Request[list[File]], array_like=True, frozen=True):
@@ -252,7 +251,7 @@ class AppReceiver:
         self, message: DeployApp | RollBackApp, work: Callable[[AppStore], Awaitable[DeployResult]]
     ) -> DeployResult:
         """Run a push or rollback to completion, even if the caller disconnects."""
-        push = message.push or Push(time.time_ns() // 1000)
+        push = message.push
         if self._catching_up is not None:
             serial, task = self._catching_up
             with suppress(MeshError):
@@ -260,8 +259,7 @@ class AppReceiver:
                 if serial == push.serial:  # a faster peer has passed it on
                     return result
         store = self._accepting()
-        # A sender of an earlier release does not say whom it addresses, so no host may restore what it replaces.
-        undone = store.state.current if isinstance(message, RollBackApp) or message.push is None else None
+        undone = store.state.current if isinstance(message, RollBackApp) else None
 
         async def run() -> DeployResult:
             try:
