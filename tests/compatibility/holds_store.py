@@ -1,6 +1,6 @@
 """Writes state format 8, searches for the number of demos, paused runs and replayable calls in the current directory.
 
-`write_store.py` runs it with a release's code, so it uses only the API of the first release that has these features.
+`write_store.py` runs it with a release's code, and the tests call its helpers with today's.
 """
 
 import asyncio

@@ -1,6 +1,6 @@
 """Writes a host's jobs in the current directory: masked and shared responses, kept files, saved keys and a backup.
 
-`write_store.py` runs it with a release's code, so it uses only the API of the first release that has these features.
+`write_store.py` runs it with a release's code, and the tests call its helpers with today's.
 """
 
 import asyncio

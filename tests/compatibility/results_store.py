@@ -1,6 +1,6 @@
 """Writes state format 7, result files, stopped demo selections and a job with a selection in the current directory.
 
-`write_store.py` runs it with a release's code, so it uses only the API of the first release that has these features.
+`write_store.py` runs it with a release's code, and the tests call its helpers with today's.
 """
 
 import asyncio
@@ -170,7 +170,8 @@ def write_files(node, scratch):
 
     for line in (
         f"demos select module data.json -k 2 --out selected.json --node {node.ready['http']}",
-        "optimize module data.json --metric exact --budget 2 --demos 2 --out optimized.json --app app:app --no-mesh",
+        "optimize module data.json --metric exact --max-trials 2 --demos 2 --out optimized.json"
+        " --app app:app --no-mesh",
     ):
         run("-m", "meshnode", *line.split())
     run("-c", SAVE)

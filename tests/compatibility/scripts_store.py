@@ -1,6 +1,6 @@
 """Writes state format 6, a job with encrypted variables and an `exec` run in the current directory.
 
-`write_store.py` runs it with a release's code, so it uses only the API of the first release that has these features.
+`write_store.py` runs it with a release's code, and the tests call its helpers with today's.
 """
 
 import asyncio

@@ -1,6 +1,6 @@
 """Writes a team's data in the current directory: API keys, promotions, and detached runs in every status.
 
-`write_store.py` runs it with a release's code, so it uses only the API of the first release that has these features.
+`write_store.py` runs it with a release's code, and the tests call its helpers with today's.
 """
 
 import asyncio
@@ -66,7 +66,7 @@ async def write():
 
 async def evaluate(node, name, stage):
     """Bring an evaluation to the status in its name. The interrupted one is still running when the node stops."""
-    run = await node.detached.evaluate("staged", examples(stage), metric="same", name=name, budget=50)
+    run = await node.detached.evaluate("staged", examples(stage), metric="same", name=name, budget_usd=50)
     if stage != "hangs":
         await run.wait(60)
         return
@@ -80,7 +80,7 @@ async def evaluate(node, name, stage):
 async def optimize(node):
     """Finish one optimization, and pause another after some of its trials."""
     data = [{"text": "abc", "answer": "cba", "latency_s": 0.3}]
-    options = {"metric": "same", "variables": ["temperature"], "budget": TRIALS, "parallel": 1}
+    options = {"metric": "same", "variables": ["temperature"], "max_trials": TRIALS, "parallel": 1}
     await (await node.detached.optimize("reverse", data, name="optimised", **options)).wait(60)
     run = await node.detached.optimize("reverse", data, name="half-optimised", **options)
     while not (await run.progress()).done:  # noqa: ASYNC110

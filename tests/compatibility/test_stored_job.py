@@ -7,7 +7,7 @@ import pytest
 from tests.compatibility.write_job import PROJECT, run_job
 
 
-@pytest.mark.parametrize("release", ["7b1e5c0"])
+@pytest.mark.parametrize("release", ["7b1e5c0", "f6509c5"])
 async def test_a_stored_job_replays_whole(release, tmp_path, monkeypatch):
     store = shutil.copy(PROJECT.with_name(f"{release}.db"), tmp_path)
     monkeypatch.setenv("MESHNODE_RUNS", f"sqlite:///{store}")

@@ -1,7 +1,4 @@
-"""Runs the stored job. With a release first on PYTHONPATH, this writes that release's store:
-
-python tests/compatibility/write_job.py tests/compatibility/stored_job/RELEASE.db
-"""
+"""Runs the stored job. `write_store.py` runs it with a release's code, to write `stored_job/RELEASE.db`."""
 
 import asyncio
 import os
