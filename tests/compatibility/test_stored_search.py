@@ -1,29 +1,19 @@
-"""A search that the previous release has stored resumes by its own rules."""
+"""A search that an earlier release has stored resumes by its own rules."""
 
 import json
-import subprocess
 from contextlib import closing
 
 import pytest
 
-from tests.acceptance.demo_project import write_project
 from tests.compatibility.mixed_mesh import Mesh
-from tests.compatibility.releases import code_of
+from tests.compatibility.releases import copy_of
+from tests.compatibility.write_search import RELEASE, continue_search
 
 
 @pytest.mark.slow
 def test_a_search_of_version_3_continues_as_its_own_release_would(tmp_path):
-    write_project(tmp_path)
-    with closing(Mesh(tmp_path)) as mesh:
-        mesh.code["131c1e1"] = code_of("131c1e1")
-
-        def optimize(code, options):
-            line = "-m meshnode optimize color train.jsonl --metric exact --app colors:app --test-share 0 --json "
-            line += options
-            return json.loads(mesh.run(code, *line.split(), stdout=subprocess.PIPE).communicate()[0])
-
-        theirs, ours = (
-            optimize(code, f"--max-trials 8 --resume {optimize('131c1e1', '--max-trials 4')['run']}")
-            for code in ("131c1e1", "today")
-        )
-    assert (ours["trials"], ours["state"]) == (theirs["trials"], theirs["state"])
+    folder = copy_of(RELEASE, "search", "sqlite", tmp_path)
+    expected = json.loads((folder / "told.json").read_text())
+    with closing(Mesh(folder)) as mesh:
+        assert continue_search(mesh, "today", expected["run"]) == expected
+    assert len(expected["trials"]) == 8
