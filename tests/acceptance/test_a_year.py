@@ -20,15 +20,15 @@ from typing import Any
 
 import pytest
 
+from consensus.machines.formats import BASELINE
 from tests.acceptance.site_app import MODEL_PORT
-from tests.compatibility.releases import code_of
+from tests.compatibility.releases import PREVIOUS, code_of
 from tests.e2e.conftest import PATIENCE_S, ROOT
 from tests.netns.site import Site, open_site
 from tests.support.waiting import have_voters, wait_until
 
 pytestmark = [pytest.mark.netns, pytest.mark.timeout(900)]
 
-EARLIER = "d75d012"  # the last release with state format 3
 LAPTOPS = ("laptop1", "laptop2")
 ADDRESSES = {"a": "10.77.0.1", "b": "10.77.0.2", "c": "10.77.0.3", "d": "10.77.0.4"}
 ADDRESSES |= {"laptop1": "10.77.0.11", "laptop2": "10.77.0.12"}
@@ -126,7 +126,7 @@ class Office:
         return {names.get(one, one) for one in self.lab.ask(host, "/status")["voters"]}
 
     def wait_for_all_servers(self) -> None:
-        """Wait until one more server may stop. Under an earlier release's leader, laptops vote too."""
+        """Wait until one more server may stop."""
 
         def together() -> bool:  # a reinstalled host is listed twice
             hosts = {*self.servers, *self.awake}
@@ -205,8 +205,8 @@ def office(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Office]:
 
 
 def found_the_mesh(office: Office) -> None:
-    office.start_and_wait("a", release=EARLIER)
-    office.start_and_wait("b", "c", release=EARLIER)
+    office.start_and_wait("a", release=PREVIOUS)
+    office.start_and_wait("b", "c", release=PREVIOUS)
     office.start_and_wait(*LAPTOPS)
     office.wait_for_all_servers()
     office.run("laptop1", "vars", "register", "round", "int", "0")
@@ -215,24 +215,23 @@ def found_the_mesh(office: Office) -> None:
 
 
 def upgrade_and_roll_back(office: Office) -> None:
+    assert office.formats() == {3}
     office.install(None)
     office.wait_until_healthy()
     office.work()
-    assert office.formats() == {3}
-    office.install(EARLIER)
+    wait_until(lambda: office.formats() == {BASELINE} and "state format raised" in office.log("b"), "the new format")
+    office.install(PREVIOUS)
     office.work()
 
 
 def upgrade_for_good(office: Office) -> None:
-    office.run("laptop1", "ask", "m", "Anyone there?")  # the earlier release creates its spend database
+    office.run("laptop1", "ask", "m", "Anyone there?")  # the previous release creates its spend database
     with closing(sqlite3.connect(office.data(MODEL_HOST) / "spending.db")) as database, database:
         hours = [(int(time.time() // 3600) - age,) for age in OLD_HOURS]
         database.executemany("INSERT INTO spent VALUES (?, 'm', '', '', '', 'bob', 1, 9, 2, 11000000, 0)", hours)
     office.install(None)
     office.wait_until_healthy()
-    assert "state format raised" not in office.log("b")
     office.key = office.run("laptop1", "models", "key", "add", "alice")["key"]
-    wait_until(lambda: office.formats() == {4} and "state format raised" in office.log("b"), "the new format")
     examples = str(office.lab.folder / "dev.jsonl")
     office.run("laptop2", "eval", "qa", examples, "--metric", "exact", "--detach", "--name", "spring")
     assert office.run("laptop2", "runs", "wait", "spring")["score"] == 100

@@ -30,7 +30,6 @@ def upper():
 async def main(seeds):
     config = meshnode.Config(seeds=seeds, port=0, role="client", http=False, name="holder", gossip_profile="local")
     async with meshnode.Node(config, app=app) as node, node.session(ttl_s=20) as session:
-        await node.variables.get("temperature", consistency="linearizable")  # 0.1.0 must have seen its own session
         await session.variables.register("scheduler", str, "holder")
         while line := await asyncio.to_thread(sys.stdin.readline):
             chosen = await node.demos.select("upper", TRAIN, k=2, metric="same")
