@@ -16,6 +16,7 @@ from meshnode.errors import InvalidInput
 from meshnode.evaluation.datasets import DataFiles
 from meshnode.evaluation.datasets.columnar import rows_of
 from meshnode.evaluation.datasets.file_source import MAX_LINE_BYTES as MAX_LINE_BYTES
+from meshnode.evaluation.datasets.file_source import check_encoding
 from meshnode.programs.adapters import default_adapter
 
 #: The input of `evaluate`: one or more paths (see `meshnode.evaluation.datasets`), or any iterable of examples.
@@ -63,6 +64,15 @@ async def read_all(examples: Examples) -> list[Mapping[str, Any]]:
     """Read all examples into memory, as mappings. Raises InvalidInput."""
     found = [example async for batch in batches(examples) for example in batch]
     return [as_mapping(example, index) for index, example in enumerate(found)]
+
+
+def with_encoding(examples: Examples, encoding: str | None) -> Examples:
+    """Apply the option `encoding` to examples that are data files. Raises InvalidInput."""
+    if encoding is None:
+        return examples
+    check_encoding(encoding)
+    files = examples if isinstance(examples, DataFiles) else _files_of(examples)
+    return examples if files is None else files.with_default_encoding(encoding)
 
 
 def _files_of(examples: Any) -> DataFiles | None:

@@ -13,6 +13,7 @@ from typing import Annotated, Any, Literal, NamedTuple, SupportsFloat, SupportsI
 import msgspec
 
 from meshnode.errors import InvalidInput
+from meshnode.evaluation.dataset import with_encoding
 from meshnode.evaluation.metrics.results import Metrics, as_list
 from meshnode.evaluation.results import Progress, Row
 from meshnode.evaluation.scheduler.messages import RunTask, TaskReply
@@ -94,6 +95,16 @@ class RunOptions(TypedDict, total=False):
     wait_out_outages: Annotated[bool, FLAG]
 
 
+class FileOptions(TypedDict, total=False):
+    """The options for reading a run's data files. They are neither stored nor sent.
+
+    Attributes:
+        encoding: of all data files without a byte order mark, such as "cp1252"; by default UTF-8.
+    """
+
+    encoding: str | None
+
+
 class AttachedOptions(TypedDict, total=False):
     """The options of runs that the calling process coordinates.
 
@@ -145,7 +156,7 @@ class EvaluationOptions(RunOptions, total=False):
     budget: Annotated[float | None, NUMBER.or_none()]
 
 
-class EvaluateOptions(EvaluationOptions, AttachedOptions, total=False):
+class EvaluateOptions(EvaluationOptions, FileOptions, AttachedOptions, total=False):
     """The options of `evaluate`.
 
     Attributes:
@@ -171,7 +182,7 @@ class EvaluateOptions(EvaluationOptions, AttachedOptions, total=False):
     local: Callable[[RunTask], Awaitable[TaskReply]] | None
 
 
-class DetachedEvaluateOptions(EvaluationOptions, DetachedOptions, total=False):
+class DetachedEvaluateOptions(EvaluationOptions, FileOptions, DetachedOptions, total=False):
     """The options of `detached.evaluate`. metric, state: as for `evaluate`, but metrics are given by name."""
 
     metric: str | Sequence[str]
@@ -194,7 +205,7 @@ def check_option(name: str, given: Any, rule: Rule) -> None:
 
 
 def validated(method: str, declared: type, options: Mapping[str, Any], *, budget_means: str) -> dict[str, Any]:
-    """Check all options of a method, and return them with `budget` and `labels` resolved. Raises InvalidInput."""
+    """Check all options of a method, and resolve `budget`, `labels` and `encoding` in them. Raises InvalidInput."""
     if unknown := options.keys() - declared.__annotations__.keys():
         known = ", ".join(sorted(declared.__annotations__.keys() - {"budget"}))
         raise InvalidInput(f"{method} has no option {min(unknown)!r}; it has {known}")
@@ -204,6 +215,9 @@ def validated(method: str, declared: type, options: Mapping[str, Any], *, budget
         found[budget_means] = resolve_budget_alias(budget_means, found.get(budget_means), found.pop("budget"))
     if "labels" in found:
         found["metric"] = apply_labels(found.get("metric", "exact"), found.pop("labels"))
+    encoding = found.pop("encoding", None)
+    for name in found.keys() & {"train", "val", "test"}:
+        found[name] = with_encoding(found[name], encoding)
     return found
 
 

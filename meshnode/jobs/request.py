@@ -27,7 +27,7 @@ from meshnode.core.text.redaction import (
     secrets_of,
 )
 from meshnode.core.text.suggestions import did_you_mean
-from meshnode.core.text.text_files import encoding_of
+from meshnode.core.text.text_files import marked_encoding
 from meshnode.errors import InvalidInput, TooLarge
 from meshnode.evaluation.options import is_run_name
 from meshnode.jobs.exported_variables import left_behind, named_variables
@@ -432,8 +432,8 @@ def _check_script_format(root: Path, words: list[str]) -> None:
     if not (is_shell or name.startswith("./") or name.endswith(".py")) or not os.path.isfile(root / name):
         return
     head = next(read_chunks(name, root / name), b"")
-    encoding, mark = encoding_of(head)
-    if encoding != "utf-8" or (mark and not name.endswith(".py")):
+    marked = marked_encoding(head)
+    if marked is not None and not (marked == "utf-8-sig" and name.endswith(".py")):
         raise InvalidInput(f"{name} is UTF-16 or has a byte order mark, so it cannot run; save it as plain UTF-8")
     if (is_shell or (head.startswith(b"#!") and name.startswith("./"))) and head.partition(b"\n")[0].endswith(b"\r"):
         raise InvalidInput(f"{name} has Windows line ends (CRLF), so it cannot run; save it with LF, or use dos2unix")

@@ -21,7 +21,7 @@ from meshnode.core.logs import get_logger
 from meshnode.core.run_warnings import collect_warnings, warn_of_outcome
 from meshnode.errors import BudgetUsedUp
 from meshnode.evaluation.conditions import measurement_warnings
-from meshnode.evaluation.dataset import Examples
+from meshnode.evaluation.dataset import Examples, with_encoding
 from meshnode.evaluation.pinning import PINNED, Pins
 from meshnode.evaluation.run_writer import OpenRun, open_run
 from meshnode.mesh import Mesh
@@ -52,6 +52,7 @@ async def optimize(
     mesh: Mesh, program: str, examples: Examples, **options: Unpack[OptimizeOptions]
 ) -> OptimizationResult:
     """Optimize a program on a bare `Mesh`, without declared or pinned variables; see `Node.optimize`."""
+    examples = with_encoding(examples, options.get("encoding"))
     return await run_optimization(mesh, program, examples, optimization_request(program, options), pins=None)
 
 

@@ -13,6 +13,7 @@ from meshnode.evaluation.options import (
     STRINGS,
     AttachedOptions,
     DetachedOptions,
+    FileOptions,
     Rule,
     RunOptions,
 )
@@ -27,7 +28,7 @@ DEMO_COUNT = Rule(
 TEACHER = Rule(lambda given: isinstance(given, str | Teaching) and given != "", "the name of a mesh model").or_none()
 
 
-class OptimizationOptions(RunOptions, total=False):
+class OptimizationOptions(RunOptions, FileOptions, total=False):
     """The options of every optimization. Once `budget_usd` is reached, the best state so far is the result.
 
     Attributes:

@@ -23,7 +23,7 @@ from meshnode.core.config.secrets import ConfiguredSecrets
 from meshnode.core.host.saved_mesh import DIRECTORY_VARIABLE, saved_run_store
 from meshnode.core.host.user_directories import cache_dir, state_dir
 from meshnode.core.text.redaction import secret_files_of, secrets_of
-from meshnode.core.text.text_files import read_leniently
+from meshnode.core.text.text_files import read_if_present, read_leniently
 from meshnode.errors import ConfigError, InvalidInput, TooLarge
 from meshnode.shipping.bundle import MAX_BYTES, MAX_FILES, File, check, file_of, path_error
 from meshnode.shipping.dotenv_files import dotenv_above, is_dotenv, without_secrets
@@ -197,7 +197,7 @@ def is_ignored_by_default(path: str) -> bool:
 
 def listed_exclusions(root: Path) -> set[str]:
     """Return the lines of `.meshnodeignore` as paths, to tell whether it excludes something by its exact path."""
-    return {os.path.normpath(line.strip().lstrip("/")) for line in read_leniently(root / IGNORE_FILE).splitlines()}
+    return {os.path.normpath(line.strip().lstrip("/")) for line in read_if_present(root / IGNORE_FILE).splitlines()}
 
 
 def _own_state(folders: Collection[Path]) -> set[str]:
@@ -304,7 +304,7 @@ class _IgnoreRules:
 
 
 def _spec_of(file: Path) -> GitIgnoreSpec | None:
-    lines = read_leniently(file).splitlines()
+    lines = read_if_present(file).splitlines()
     try:
         return GitIgnoreSpec.from_lines(lines) if lines else None
     except ValueError as error:

@@ -12,7 +12,7 @@ from dotenv.parser import Binding, parse_stream
 
 from meshnode.core.config.vendors import VENDORS
 from meshnode.core.text.redaction import Redaction, secrets_of, url_secrets
-from meshnode.core.text.text_files import read_leniently, read_text
+from meshnode.core.text.text_files import read_if_present, read_leniently, read_text
 from meshnode.errors import InvalidInput
 from meshnode.shipping.secret_files import TEMPLATES, SecretDetector
 
@@ -69,17 +69,17 @@ def without_secrets(
     keeps_names: a withheld variable remains as a reference to the environment, for `dotenv_values()`.
     """
     lines, withheld = [], []
-    for one in _parse(file):
+    for one in _bindings(read_if_present(file)):
         if _is_malformed(one):
             withheld.append(f"line {_line(one)} of {file.name}")
         elif one.key is None or one.value is None:
             continue
-        elif one.key in secret_names or is_secret(one.key, one.value) or detector.holds_secret(_encode(one.value)):
+        elif one.key in secret_names or is_secret(one.key, one.value) or detector.holds_secret(one.value.encode()):
             withheld += [one.key] if one.value else []
             lines += [f"{one.key}=${{{one.key}}}\n"] if keeps_names else []
         else:
             lines.append(f"{_without_comment(one)}\n")
-    return _encode("".join(lines)), [] if file.suffix in TEMPLATES else withheld
+    return "".join(lines).encode(), [] if file.suffix in TEMPLATES else withheld
 
 
 def is_secret(name: str, value: str) -> bool:
@@ -110,7 +110,7 @@ def is_model_key(name: str, value: str, variables: Mapping[str, str]) -> bool:
 
 
 def _parse(file: Path) -> list[Binding]:
-    return _bindings(read_leniently(file, errors="surrogateescape"))
+    return _bindings(read_leniently(file))
 
 
 def _bindings(text: str) -> list[Binding]:
@@ -134,7 +134,3 @@ def _without_comment(one: Binding) -> str:
     text = one.original.string.strip()
     shorter = (text[: mark.start()].rstrip() for mark in re.finditer(r"""(?<=[\s"'])#""", text))
     return next((cut for cut in shorter if _bindings(cut)[0][:2] == (one.key, one.value)), text)
-
-
-def _encode(text: str) -> bytes:
-    return text.encode(errors="surrogateescape")

@@ -25,7 +25,7 @@ from packaging.specifiers import SpecifierSet
 from packaging.utils import canonicalize_name
 
 from meshnode.core.text.redaction import url_secrets
-from meshnode.core.text.text_files import read_leniently
+from meshnode.core.text.text_files import read_if_present, read_leniently
 from meshnode.errors import AppError
 from meshnode.shipping import package_files
 from meshnode.shipping.active_environment import ActiveEnvironment
@@ -101,7 +101,7 @@ def find_requirements(
 ) -> Requirements:
     """Read a project's requirements. Raises AppError if they are malformed."""
     needs = Requirements(folder.resolve(), folder.resolve(), extra=list(extra), active=active)
-    source = _text(needs.folder / script) if script and script.endswith((".py", ".ipynb")) else ""
+    source = read_leniently(needs.folder / script) if script and script.endswith((".py", ".ipynb")) else ""
     try:
         if script and (block := _INLINE_METADATA.search(source)):
             _add_script(needs, script, "".join(line[2:] or "\n" for line in block[1].splitlines(keepends=True)))
@@ -163,7 +163,7 @@ def _add_script(needs: Requirements, script: str, metadata: str) -> None:
 
 def _add_project(needs: Requirements) -> None:
     folder = needs.base
-    text = _text(folder / "pyproject.toml")
+    text = read_if_present(folder / "pyproject.toml")
     settings = _parse(text, "pyproject.toml")
     project, poetry = settings.get("project", {}), settings.get("tool", {}).get("poetry", {})
     is_package = _is_package(folder, settings)
@@ -189,7 +189,7 @@ def _add_project(needs: Requirements) -> None:
             needs.arguments += ["-r", name]
             _add_requirements_file(needs, folder / name)
         elif not needs.listed and not _add_pipenv(needs) and not _add_conda(needs) and not is_package:
-            is_package = "install_requires" in _text(folder / "setup.py") + _text(folder / "setup.cfg")
+            is_package = any("install_requires" in read_leniently(folder / one) for one in ("setup.py", "setup.cfg"))
             needs.arguments += ["-e", "."] if is_package else []
     if needs.is_declared:
         python = package_files.version_range(poetry.get("dependencies", {}).get("python", ""))
@@ -267,7 +267,8 @@ def _add_lines(needs: Requirements, lines: list[str]) -> None:
 
 def _add_python_version(needs: Requirements, folders: list[Path]) -> None:
     """Prefer the minor version of Python that the project was written with."""
-    named = next(filter(None, (_text(folder / ".python-version") for folder in folders)), needs.preferred_python)
+    versions = (read_if_present(folder / ".python-version") for folder in folders)
+    named = next(filter(None, versions), needs.preferred_python)
     match, needs.preferred_python = re.search(r"(?m)^[^#\n]*?(3\.(\d+))", named), ""
     if match is not None:
         needs.allowed_pythons &= f"=={match[1]}.*"
@@ -286,14 +287,16 @@ def _warn_of_unused_files(needs: Requirements, folders: list[Path]) -> None:
     patterns = [*_PIN_FILES, *_CONDA_FILES, "conda*.y*ml", "pixi.toml"]
     patterns += [] if needs.is_declared else [f"*/{pattern}" for pattern in (*patterns, "pyproject.toml")]
     found = {file for folder in folders for pattern in patterns for file in folder.glob(pattern)}
-    found |= {folder / "pyproject.toml" for folder in folders if "dependencies" in _text(folder / "pyproject.toml")}
+    found |= {
+        folder / "pyproject.toml" for folder in folders if "dependencies" in read_leniently(folder / "pyproject.toml")
+    }
     found |= {
         folder / "setup.py" for folder in folders if "-e" not in needs.arguments and (folder / "setup.py").exists()
     }
     used = {name.removesuffix(":") for name in needs.inputs if not name.endswith("setup.py")}
     names = {str(file.relative_to(needs.folder)) for file in found if file.name not in _OTHER_LANGUAGES}
     for name in sorted(names - used):
-        _warn_of_credentials(needs, name, _text(needs.folder / name))
+        _warn_of_credentials(needs, name, read_leniently(needs.folder / name))
     if unused := sorted(names - used):
         whose = "the host's" if needs.active is None else "your"
         instead = "another file lists the packages" if needs.is_declared else f"{whose} own packages are used"
@@ -302,7 +305,7 @@ def _warn_of_unused_files(needs: Requirements, folders: list[Path]) -> None:
 
 def _use(needs: Requirements, name: str) -> str:
     """Return the text of a file in the base folder, and make it an input."""
-    text = _text(needs.base / name)
+    text = read_if_present(needs.base / name)
     _add_text(needs, str((needs.base / name).relative_to(needs.folder)), text)
     return text
 
@@ -316,7 +319,7 @@ def _requirements_in(lines: list[str]) -> Iterator[Requirement]:
 def _add_lock(needs: Requirements) -> None:
     needs.is_locked = True
     packages = _parse(_use(needs, "uv.lock"), "uv.lock").get("package", [])
-    settings = _text(needs.base / "pyproject.toml") + _text(needs.base / "uv.toml")
+    settings = read_if_present(needs.base / "pyproject.toml") + read_if_present(needs.base / "uv.toml")
     for package in packages:
         if package.get("name") == "meshnode":
             needs.extra.append("meshnode")
@@ -337,7 +340,7 @@ def _add_requirements_file(needs: Requirements, file: Path) -> list[str]:
     """Add a file and whatever it refers to. Return its lines, and those of the files that it includes."""
     if (name := _name_in(needs, file)) is None or name in needs.inputs:
         return []
-    text = _text(file)
+    text = read_if_present(file)
     _add_text(needs, name, text)
     return text.splitlines() + _add_references(needs, text.splitlines(), file.parent)
 
@@ -365,12 +368,12 @@ def _add_package(needs: Requirements, package: Path, *, is_editable: bool) -> No
         return
     is_new = os.path.normpath(f"{name}/pyproject.toml") not in needs.inputs
     for file in (*_PACKAGE_FILES, "uv.toml"):
-        _add_text(needs, os.path.normpath(f"{name}/{file}"), _text(package / file))
+        _add_text(needs, os.path.normpath(f"{name}/{file}"), read_leniently(package / file))
     if is_editable:
         modules = [*package.glob("*/__init__.py"), *package.glob("src/*/__init__.py")]
         needs.inputs[f"{name}/"] = repr(sorted(str(one.relative_to(package)) for one in modules))
     if is_new:
-        settings = _parse(_text(package / "pyproject.toml"), f"{name}/pyproject.toml")
+        settings = _parse(read_if_present(package / "pyproject.toml"), f"{name}/pyproject.toml")
         _add_sources(needs, settings, package)
         if is_editable and not settings.get("project", {}).get("dependencies"):  # the build may read them from a file
             for path in package.glob("requirements*"):
@@ -441,10 +444,6 @@ def is_installed(requirement: str) -> bool:
         return wanted.specifier.contains(importlib.metadata.version(wanted.name), prereleases=True)
     except importlib.metadata.PackageNotFoundError:
         return False
-
-
-def _text(file: Path) -> str:
-    return read_leniently(file)
 
 
 def _parse(text: str, name: str) -> dict[str, Any]:

@@ -25,25 +25,32 @@ _map_option = click.option(
     multiple=True,
     help="Take NAME from this column of the data: question=prompt,answer=gold.",
 )
-_NO_HEADER = "meshnode.no_header"
+_READ_OPTIONS = "meshnode.read_options"  # in the context: the values of the following options
 
 
-def _note_no_header(context: click.Context, _parameter: click.Parameter, is_given: bool) -> None:
-    context.meta[_NO_HEADER] = is_given
+def _note_read_option(context: click.Context, parameter: click.Parameter, value: Any) -> None:
+    context.meta.setdefault(_READ_OPTIONS, {})[parameter.name] = value
 
 
 _no_header_option = click.option(
     "--no-header",
     is_flag=True,
     expose_value=False,
-    callback=_note_no_header,
+    callback=_note_read_option,
     help="The first row of a table is an example. Take its columns by position: --map question=1,answer=2.",
+)
+_encoding_option = click.option(
+    "--encoding",
+    metavar="NAME",
+    expose_value=False,
+    callback=_note_read_option,
+    help="The encoding of all data files without a byte order mark, such as cp1252 [utf-8].",
 )
 
 
-def columns_option(command: _Command) -> _Command:
-    """Add --map, which the command receives as `columns`, and --no-header, which `precheck_files` applies."""
-    return _map_option(_no_header_option(command))
+def data_options(command: _Command) -> _Command:
+    """Add --map, which the command receives as `columns`, and the options that `precheck_files` applies."""
+    return _map_option(_no_header_option(_encoding_option(command)))
 
 
 def _require_metric(context: click.Context, _parameter: click.Parameter, metric: Any) -> Any:
@@ -116,7 +123,10 @@ def precheck_files(
     if "-" in data and sys.stdin.isatty():
         print_status("type the examples, one JSON object per line; finish with Ctrl-D")
     context = click.get_current_context(silent=True)
-    examples = read_examples(*data, columns=columns or None, header=not (context and context.meta.get(_NO_HEADER)))
+    given = context.meta.get(_READ_OPTIONS, {}) if context else {}
+    examples = read_examples(
+        *data, columns=columns or None, header=not given.get("no_header"), encoding=given.get("encoding")
+    )
     head = _Head(examples, limit)
     reading = iter(head)
     if not examples.can_be_read_again:

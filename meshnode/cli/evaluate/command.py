@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Literal
 
 import click
 
-from meshnode.cli.common.dataset_options import columns_option, data_argument, metrics_option, precheck_files
+from meshnode.cli.common.dataset_options import data_argument, data_options, metrics_option, precheck_files
 from meshnode.cli.common.file_options import FILE, read_state
 from meshnode.cli.common.options import budget_option, json_option
 from meshnode.cli.common.output import (
@@ -48,7 +48,7 @@ EXIT_UNDER = 3
 @click.argument("program")
 @data_argument
 @metrics_option
-@columns_option
+@data_options
 @click.option(
     "--distributed",
     metavar="auto|true|false",

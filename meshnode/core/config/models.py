@@ -42,7 +42,7 @@ _TRANSPORT_HEADERS = ("host", "connection", "content-length", "content-type", "t
 #: Routing and accounting depend on these.
 _FIXED_PARAMS = ("model", "stream", "messages", "input", "prompt", "background", "previous_response_id")
 _LISTABLE = {"base": "URL", "key_file": "file", "key_env": "variable"}
-_GROUP_FIELDS = ("any_of", "floor", "examples", "metric", "second_usd")
+_GROUP_FIELDS = ("any_of", "floor", "examples", "encoding", "metric", "second_usd")
 
 
 class ModelSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -65,6 +65,7 @@ class ModelSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
         price_cached: the same for cached input tokens.
         any_of: makes this a model group, served by one of the listed models. The default model comes first.
         floor: the minimum fraction of `examples` (a data file) that a group member must get right, by `metric`.
+        encoding: that of `examples`, if the file has no byte order mark. None: UTF-8.
         second_usd: the cost assigned to one second of latency when comparing group members.
         apis: the API formats that an OpenAI-compatible server gets untranslated. None: detect them.
         context_tokens: the model's context length. None: the server's, or the listed one.
@@ -98,6 +99,7 @@ class ModelSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
     any_of: tuple[str, ...] = ()
     floor: float | None = None
     examples: str | None = None
+    encoding: str | None = None
     metric: str = "contains"
     second_usd: float = 0.001
     hedge: bool = False

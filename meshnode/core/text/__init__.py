@@ -1,7 +1,6 @@
 """Parses user-written text and formats text for safe display.
 
-text_files         reads text files in any Unicode encoding and line ending
-code_pages         detects legacy code pages
+text_files         reads text files in UTF-8, or as their byte order mark says
 toml_files         reads TOML, with hints for common mistakes
 parse_values       parses values from the command line and forms
 cell_values        parses a list or dict in a table cell

@@ -1,7 +1,7 @@
 """Reads user-written text files.
 
-Handles byte order marks (Notepad, Excel), UTF-16 (PowerShell), and CRLF or CR line endings. A non-Unicode file is
-rejected with a conversion command, because guessing its code page could silently corrupt it.
+A file is UTF-8, unless it has a byte order mark (Notepad, Excel, PowerShell). Anything else is rejected, because a
+guessed encoding can silently corrupt it. Lines may end in LF, CRLF or CR.
 """
 
 from __future__ import annotations
@@ -9,9 +9,9 @@ from __future__ import annotations
 import codecs
 import os
 from pathlib import Path
+from typing import cast
 
-from meshnode.core.text.code_pages import likely_pages
-from meshnode.errors import ConfigError, MeshError
+from meshnode.errors import ConfigError, InvalidInput, MeshError
 
 MAX_BYTES = 16 * 2**20
 #: Most files fit in this first read. Allocating MAX_BYTES up front would make malloc return less memory to the system
@@ -19,26 +19,37 @@ MAX_BYTES = 16 * 2**20
 _FIRST_READ_BYTES = 64 * 1024
 
 _BOMS = (  # the longer ones first: UTF-32's begins with UTF-16's
-    (codecs.BOM_UTF32_LE, "utf-32-le"),
-    (codecs.BOM_UTF32_BE, "utf-32-be"),
-    (codecs.BOM_UTF8, "utf-8"),
-    (codecs.BOM_UTF16_LE, "utf-16-le"),
-    (codecs.BOM_UTF16_BE, "utf-16-be"),
+    (codecs.BOM_UTF32_LE, "utf-32"),
+    (codecs.BOM_UTF32_BE, "utf-32"),
+    (codecs.BOM_UTF8, "utf-8-sig"),
+    (codecs.BOM_UTF16_LE, "utf-16"),
+    (codecs.BOM_UTF16_BE, "utf-16"),
 )
 
+#: A codec error handler that leaves `_INVALID` in the text, because a decoder's own error has no line number.
+MARK_INVALID = "meshnode.mark_invalid"
+_INVALID = "\udfff"  # a lone surrogate, which valid input never decodes to
+codecs.register_error(MARK_INVALID, lambda error: (_INVALID, cast("UnicodeDecodeError", error).end))
 
-def encoding_of(head: bytes) -> tuple[str, int]:
-    """Return the encoding and BOM length indicated by the first bytes. Defaults to UTF-8."""
-    for mark, encoding in _BOMS:
-        if head.startswith(mark):
-            return encoding, len(mark)
-    # Detect UTF-16 without a BOM by two leading ASCII characters.
-    match [byte == 0 for byte in head[:4]]:
-        case [False, True, False, True]:
-            return "utf-16-le", 0
-        case [True, False, True, False]:
-            return "utf-16-be", 0
-    return "utf-8", 0
+
+def marked_encoding(head: bytes) -> str | None:
+    """Return the codec for the byte order mark that these bytes start with, if any. The codec skips the mark."""
+    return next((encoding for mark, encoding in _BOMS if head.startswith(mark)), None)
+
+
+def decoding_problem(text: str, encoding: str, first_line: int = 1) -> str | None:
+    """Describe the first sign that `text`, decoded with MARK_INVALID, has another encoding. None if there is none.
+
+    NUL is such a sign, because ASCII text in UTF-16 is also valid UTF-8.
+    """
+    if _INVALID not in text and "\0" not in text:
+        return None
+    start = min(text.index(sign) for sign in (_INVALID, "\0") if sign in text)
+    line = first_line + text.count("\n", 0, start)
+    problem = f"it is not {encoding.removesuffix('-sig').upper()} text"
+    if text[start] == "\0":
+        problem = f"it has a NUL character, so {problem}"
+    return f"line {line}: {problem}"
 
 
 def read_text(path: Path, *, called: str = "", error: type[MeshError] = ConfigError) -> str:
@@ -59,40 +70,39 @@ def read_text(path: Path, *, called: str = "", error: type[MeshError] = ConfigEr
     return decode(data, where, error=error)
 
 
-def read_leniently(path: Path, *, errors: str = "replace", limit: int = -1) -> str:
-    """Read a file of another tool like `read_text`, but tolerate invalid bytes. Empty unless it is a readable file."""
-    try:
-        if not path.is_file():  # reading a pipe would block
-            return ""
-        with path.open("rb") as file:
-            data = file.read(limit)
-    except OSError:
-        return ""
-    encoding, mark = encoding_of(data)
-    text = data[mark:].decode(encoding, errors if encoding == "utf-8" else "replace")
-    # PowerShell's >> appends UTF-16 to a file of any encoding.
-    return text.replace("\0", "").replace("\r\n", "\n").replace("\r", "\n")
+def read_if_present(path: Path) -> str:
+    """Read a project's optional file, such as `.env`. Empty unless it is a readable file. Raises InvalidInput."""
+    return decode(_bytes_if_present(path), str(path), error=InvalidInput)
+
+
+def read_leniently(path: Path, *, limit: int = -1) -> str:
+    """Read a file that is only searched, and replace its invalid bytes. Empty unless it is a readable file."""
+    data = _bytes_if_present(path, limit)
+    return _with_line_feeds(data.decode(marked_encoding(data) or "utf-8", "replace"))
 
 
 def decode(data: bytes, where: str, *, error: type[MeshError] = ConfigError) -> str:
     """Decode a file's bytes; see `read_text`."""
-    encoding, mark = encoding_of(data)
+    encoding = marked_encoding(data) or "utf-8"
+    text = _with_line_feeds(data.decode(encoding, MARK_INVALID))
+    problem = decoding_problem(text, encoding)
+    if problem is not None:
+        raise error(f"{where}, {problem}; save it as UTF-8")
+    return text
+
+
+def _bytes_if_present(path: Path, limit: int = -1) -> bytes:
     try:
-        text = data[mark:].decode(encoding)
-    except UnicodeDecodeError as failure:
-        line = data.count(b"\n", 0, mark + failure.start) + 1
-        raise error(f"{where}, line {line}: {not_unicode(where.rpartition(' ')[2], data)}") from None
-    if "\0" in text:
-        raise error(f"{where}: is not text; choose a text file")
+        if not path.is_file():  # reading a pipe would block
+            return b""
+        with path.open("rb") as file:
+            return file.read(limit)
+    except OSError:
+        return b""
+
+
+def _with_line_feeds(text: str) -> str:
     return text.replace("\r\n", "\n").replace("\r", "\n")
-
-
-def not_unicode(file: str, data: bytes) -> str:
-    """Return the error message for a non-Unicode file, with an iconv command for its likely code page."""
-    pages = likely_pages(data)
-    alternative = f" (or is it {pages[1]}?)" if len(pages) > 1 else ""
-    line = f"iconv -f {pages[0].upper() if pages else 'CODEPAGE'} -t UTF-8 {file} > utf8-{Path(file).name}"
-    return f"it is not UTF-8; save it as UTF-8, or: {line}{alternative}"
 
 
 def path_of(text: str | Path) -> Path:

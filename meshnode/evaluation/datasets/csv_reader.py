@@ -1,8 +1,8 @@
 """Reads examples from CSV or TSV.
 
-Spreadsheet exports vary by locale: commas, semicolons or tabs; UTF-8 with a BOM, UTF-16 or a code page; title and blank
-rows. The delimiter is the one that splits rows evenly; `table_layout` finds the header. Cells stay strings,
-preserving "007" and "1.10". An ambiguous delimiter or a malformed row is an error.
+Spreadsheet exports vary by locale: commas, semicolons or tabs; title and blank rows. The delimiter is the one that
+splits rows evenly; `table_layout` finds the header. Cells stay strings, preserving "007" and "1.10". An ambiguous
+delimiter or a malformed row is an error.
 """
 
 from __future__ import annotations
@@ -17,13 +17,14 @@ from typing import Literal
 
 from meshnode.core.text.counts import counted
 from meshnode.errors import InvalidInput
-from meshnode.evaluation.datasets.code_pages import warn_of_data
+from meshnode.evaluation.datasets.data_warnings import warn_of_data
 from meshnode.evaluation.datasets.file_source import MAX_LINE_BYTES, Text
 from meshnode.evaluation.datasets.table_layout import Row, examples_of
 
 SAMPLE_LINES = 200
 _QUOTES = "quote any cell that contains a delimiter or a line break"
 _DELIMITERS = {",": "commas", ";": "semicolons", "\t": "tabs"}
+_FENCE = re.compile(r"```+ ?\w*\s*")
 _HINT = re.compile(r"\s*\"?sep=(.)\"?\s*", re.IGNORECASE)  # Excel's first-line delimiter hint
 
 
@@ -50,7 +51,7 @@ def read_table(text: Text, *, has_table_extension: bool, header: bool = True) ->
     csv.field_size_limit(max(csv.field_size_limit(), MAX_LINE_BYTES))
     lines = text.lines()
     sample = list(itertools.islice(lines, SAMPLE_LINES))
-    if sample and sample[0].startswith("```"):
+    if sample and _FENCE.fullmatch(sample[0]):
         raise InvalidInput(f"{text.name}, line 1: a code fence; keep only its contents")
     skipped = 0
     if sample and (hint := _HINT.fullmatch(sample[0])):

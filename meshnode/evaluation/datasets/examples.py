@@ -2,19 +2,21 @@
 
 from __future__ import annotations
 
+import copy
 import glob
+import json
 import os
+import re
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Any
 
 from meshnode.core.text.text_files import path_of
 from meshnode.errors import InvalidInput
-from meshnode.evaluation.datasets.code_pages import page_of
 from meshnode.evaluation.datasets.column_mapping import Columns, parse_columns, renamed
 from meshnode.evaluation.datasets.columnar import read_columnar
 from meshnode.evaluation.datasets.csv_reader import read_table
-from meshnode.evaluation.datasets.file_source import STANDARD_INPUT, Source, opened
+from meshnode.evaluation.datasets.file_source import STANDARD_INPUT, Source, Text, check_encoding, opened
 from meshnode.evaluation.datasets.json_reader import read_json
 from meshnode.evaluation.datasets.summary_rows import warn_of_summary_rows
 from meshnode.evaluation.datasets.workbook import read_workbook
@@ -23,6 +25,10 @@ _JSON = frozenset({".jsonl", ".ndjson", ".json", ".jsonlines"})
 _TABLES = frozenset({".csv", ".tsv", ".tab"})
 _YAML = frozenset({".yaml", ".yml"})
 
+_JSON_START = re.compile(r'(\[\s*)?\{\s*("[^"]*"\s*:|\})')  # of an object, or of an array of objects
+_TAG = re.compile(r"""[\[{]+[^\[\]{}"',\n]+[\]}]""")  # such as [urgent] or {{name}}
+_NEXT_CELL = re.compile(r"\t *\S|[,;] *[^\s{]")
+
 
 class DataFiles(Iterable[dict[str, Any]]):
     """An iterable over the examples in files. Each iteration streams the files again, in order.
@@ -30,15 +36,30 @@ class DataFiles(Iterable[dict[str, Any]]):
     Raises InvalidInput, with the file and line, for unreadable or empty files.
     """
 
-    def __init__(self, paths: Iterable[str | Path], columns: Columns | None = None, *, header: bool = True) -> None:
+    def __init__(
+        self,
+        paths: Iterable[str | Path],
+        columns: Columns | None = None,
+        *,
+        header: bool = True,
+        encoding: str | None = None,
+    ) -> None:
+        check_encoding(encoding)
         self.paths = [path for given in paths for path in _expanded(given)]
         self._columns = parse_columns(columns)
         self._header = header
+        self._encoding = encoding
+
+    def with_default_encoding(self, encoding: str) -> DataFiles:
+        """Return the same files, to be read in this encoding unless they were given one."""
+        files = copy.copy(self)
+        files._encoding = self._encoding or encoding
+        return files
 
     def __iter__(self) -> Iterator[dict[str, Any]]:
         for path in self.paths:
             count = 0
-            for count, example in enumerate(read_file(path, header=self._header), 1):
+            for count, example in enumerate(read_file(path, header=self._header, encoding=self._encoding), 1):
                 try:
                     yield renamed(example, self._columns) if self._columns else example
                 except InvalidInput as error:
@@ -53,7 +74,9 @@ class DataFiles(Iterable[dict[str, Any]]):
         return all(os.path.isfile(path) for path in self.paths)
 
 
-def read_examples(*paths: str | Path, columns: Columns | None = None, header: bool = True) -> DataFiles:
+def read_examples(
+    *paths: str | Path, columns: Columns | None = None, header: bool = True, encoding: str | None = None
+) -> DataFiles:
     """Return the examples of data files: JSON, CSV, TSV, Excel, Parquet or Arrow, compressed or not.
 
     Args:
@@ -61,19 +84,21 @@ def read_examples(*paths: str | Path, columns: Columns | None = None, header: bo
         columns: maps a field to the column that has it: `{"question": "prompt"}` or "question=prompt".
         header: with False, every row of a table is an example, with the fields `column1`, `column2` and so on, which
             `columns` can take by position: "question=1,answer=2".
+        encoding: of text files without a byte order mark, such as "cp1252"; by default UTF-8.
 
     Raises:
-        InvalidInput: a file is missing, empty or malformed. This may be raised only during the iteration.
+        InvalidInput: the encoding is unknown, or a file is missing, empty, malformed or in another encoding. This may
+            be raised only during the iteration.
 
     Examples:
         >>> examples = list(meshnode.read_examples("support.csv"))
         >>> examples[0]
         {'ticket': 'Refund the double charge on this invoice', 'answer': 'billing'}
     """
-    return DataFiles(paths, columns, header=header)
+    return DataFiles(paths, columns, header=header, encoding=encoding)
 
 
-def read_file(path: str | Path, *, header: bool = True) -> Iterator[dict[str, Any]]:
+def read_file(path: str | Path, *, header: bool = True, encoding: str | None = None) -> Iterator[dict[str, Any]]:
     """Yield one file's examples without column mapping."""
     with opened(path) as source:
         if source.is_parquet or source.is_arrow:
@@ -83,23 +108,39 @@ def read_file(path: str | Path, *, header: bool = True) -> Iterator[dict[str, An
             yield from warn_of_summary_rows(read_workbook(source, header=header), source.name)
             return
         source.refuse_other_kinds()
-        if _is_json(source):
-            with source.text() as text:
+        encoding = source.encoding(encoding)
+        suffix = _suffix(source)
+        if _is_json(source.head.decode(encoding, "replace"), suffix):
+            with Text(source, encoding) as text:
                 yield from read_json(text)
             return
-        suffix = _suffix(source)
         if suffix in _YAML:
             line = 'python -c "import json, sys, yaml; print(json.dumps(yaml.safe_load(sys.stdin)))"'
             raise InvalidInput(f"{source.name}: YAML; convert it: {line} < {path} > {Path(path).stem}.json")
-        with source.text(page_of(source), newline="") as text:
+        with Text(source, encoding, newline="") as text:
             rows = read_table(text, has_table_extension=suffix in _TABLES, header=header)
             yield from warn_of_summary_rows(rows, source.name)
 
 
-def _is_json(source: Source) -> bool:
-    """Detect JSON by the first character, or else by the file extension."""
-    begins = source.head.lstrip(b"\xef\xbb\xbf\xff\xfe\0 \t\r\n\x1e")[:1]
-    return begins in (b"{", b"[") or not begins or _suffix(source) in _JSON
+def _is_json(head: str, suffix: str) -> bool:
+    """Tell JSON from a table, whose first cell may also begin with a bracket."""
+    head = head.lstrip(" \t\r\n\x1e")
+    if suffix in _JSON or not head:
+        return True
+    if suffix in _TABLES:
+        begins_as_json = _JSON_START.match(head) is not None
+    else:  # malformed JSON counts too, so that the error explains it
+        begins_as_json = head.startswith(("{", "[")) and not _TAG.match(head)
+    return begins_as_json and not _begins_with_json_cell(head)
+
+
+def _begins_with_json_cell(head: str) -> bool:
+    """Return whether the text begins with a JSON value that another cell follows on its line."""
+    try:
+        _, end = json.JSONDecoder().raw_decode(head)
+    except (ValueError, RecursionError):
+        return False
+    return _NEXT_CELL.match(head, end) is not None
 
 
 def _suffix(source: Source) -> str:

@@ -3,26 +3,37 @@
 from __future__ import annotations
 
 import bz2
+import codecs
 import contextlib
 import gzip
 import io
 import lzma
 import os
+import re
 import zlib
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from meshnode.core.text.text_files import encoding_of, not_unicode
+from meshnode.core.text.text_files import MARK_INVALID, decoding_problem, marked_encoding
 from meshnode.errors import InvalidInput
 
-HEAD_BYTES = 256 * 1024  # sampled to detect the format, code page and delimiter
+HEAD_BYTES = 256 * 1024  # sampled to detect the format
 MAX_LINE_BYTES = 16 * 2**20  # per line or multi-line value
 
 STANDARD_INPUT = "-"
-_PACKED: tuple[tuple[bytes, Any], ...] = ((b"\x1f\x8b", gzip.open), (b"BZh", bz2.open), (b"\xfd7zXZ\0", lzma.open))
+_PACKED: tuple[tuple[bytes, Any], ...] = (
+    (b"\x1f\x8b", gzip.open),
+    (b"BZh[1-9](1AY&SY|\x17rE8P)", bz2.open),  # with the start of a block or the end, since text may begin with BZh
+    (b"\xfd7zXZ\0", lzma.open),
+)
 _DAMAGED = (EOFError, zlib.error, lzma.LZMAError, gzip.BadGzipFile)
+
+_ENCODING_REMEDIES = (
+    'save it as UTF-8 (in Excel, "CSV UTF-8"), or give its encoding, such as cp1252 or utf-16-le, with --encoding or '
+    "encoding="
+)
 
 _BY_PANDAS = "python -c \"import pandas; pandas.read_{0}('{{file}}').to_csv('{{stem}}.csv', index=False)\""
 _SAVE_AS_XLSX = "save it as {stem}.xlsx in a spreadsheet program"
@@ -31,7 +42,7 @@ _OTHERS = (
     (b"PK\x03\x04", "a zip archive", "unzip -p {file} > {stem}"),
     (b"(\xb5/\xfd", "compressed with zstd", "zstd -d {file}"),
     (b"\xd0\xcf\x11\xe0", "an old Excel workbook, or one with a password", _SAVE_AS_XLSX),
-    (b"SQLite format 3", "an SQLite database", "sqlite3 -csv -header {file} 'select * from NAME' > {stem}.csv"),
+    (b"SQLite format 3\0", "an SQLite database", "sqlite3 -csv -header {file} 'select * from NAME' > {stem}.csv"),
     (b"ORC", "an ORC file", _BY_PANDAS.format("orc")),
     (b"FEA1", "a Feather file", _BY_PANDAS.format("feather")),
 )
@@ -51,15 +62,22 @@ class Source:
     head: bytes
     packed: bool
 
+    def has_signature(self, signature: bytes) -> bool:
+        """Whether the file starts with a binary format's signature.
+
+        A table may start with the same word, as in ORCID, but it has no NUL byte.
+        """
+        return self.head.startswith(signature) and (b"\0" in self.head or not signature.isalnum())
+
     @property
     def is_parquet(self) -> bool:
         """Whether the file is in Parquet format."""
-        return self.head.startswith(b"PAR1")
+        return self.has_signature(b"PAR1")
 
     @property
     def is_arrow(self) -> bool:
         """Whether it is Arrow's file or stream format; Hugging Face keeps data sets in the latter."""
-        return self.head.startswith((b"ARROW1", b"\xff\xff\xff\xff"))
+        return self.has_signature(b"ARROW1") or self.has_signature(b"\xff\xff\xff\xff")
 
     @property
     def is_workbook(self) -> bool:
@@ -69,18 +87,33 @@ class Source:
 
     def refuse_other_kinds(self) -> None:
         """Raise InvalidInput, with a conversion command, for an unsupported binary format."""
-        found = next((other for other in _OTHERS if self.head.startswith(other[0])), None)
+        found = next((other for other in _OTHERS if self.has_signature(other[0])), None)
         if found is not None and found[0] == b"PK\x03\x04":
             found = next((other for other in _WITHIN_ZIP if other[0] in self.head), found)
         if found is not None:
             _, what, fix = found
             raise InvalidInput(f"{self.name}: {what}; convert it: {fix.format(file=self.path, stem=self.path.stem)}")
 
-    def text(self, encoding: str | None = None, *, newline: str | None = None) -> Text:
-        """Return a text reader. The encoding defaults to that of the BOM, or UTF-8."""
-        unicode, mark = encoding_of(self.head)
-        self.stream.read(mark)
-        return Text(self, encoding or unicode, newline)
+    def encoding(self, given: str | None) -> str:
+        """Return the encoding of the byte order mark, or else the given one, or else UTF-8. Raises InvalidInput."""
+        marked = marked_encoding(self.head)
+        if marked is not None or given is None:
+            return marked or "utf-8"
+        codec = codecs.lookup(given).name
+        if codec in ("utf-16", "utf-32"):
+            raise InvalidInput(f"{self.name}: it has no byte order mark; give the encoding {codec}-le or {codec}-be")
+        return given
+
+
+def check_encoding(encoding: str | None) -> None:
+    """Raise InvalidInput unless this is None or the name of a text encoding."""
+    if encoding is None:
+        return
+    try:
+        b"a".decode(encoding, MARK_INVALID)
+    except (LookupError, TypeError, ValueError):
+        advice = "give one of Python's, such as cp1252, cp932, gbk or utf-16-le"
+        raise InvalidInput(f"there is no text encoding {encoding!r}; {advice}") from None
 
 
 class Text:
@@ -89,12 +122,11 @@ class Text:
     newline: as for `open`. Raises InvalidInput, with the line number, for undecodable bytes.
     """
 
-    def __init__(self, source: Source, encoding: str, newline: str | None) -> None:
+    def __init__(self, source: Source, encoding: str, *, newline: str | None = None) -> None:
         self.name = source.name
-        self._head = source.head
         self.line = 1
-        # Escape bad bytes and check later, because the decoder's error has no line number.
-        self._file = io.TextIOWrapper(source.stream, encoding, errors="surrogateescape", newline=newline)
+        self._encoding = encoding
+        self._file = io.TextIOWrapper(source.stream, encoding, errors=MARK_INVALID, newline=newline)
 
     def __enter__(self) -> Text:
         return self
@@ -115,15 +147,14 @@ class Text:
         while line := self.read_line():
             if len(line) > MAX_LINE_BYTES:
                 raise too_long(self.name, self.line)
+            if line[-1] == "\r":  # `_checked` counts only line feeds
+                self.line += 1
             yield line
 
     def _checked(self, piece: str) -> str:
-        if not piece.isascii():
-            try:
-                piece.encode()
-            except UnicodeEncodeError as error:
-                line = self.line + piece.count("\n", 0, error.start)
-                raise InvalidInput(f"{self.name}, line {line}: {not_unicode(self.name, self._head)}") from None
+        problem = decoding_problem(piece, self._encoding, self.line)
+        if problem is not None:
+            raise InvalidInput(f"{self.name}, {problem}; {_ENCODING_REMEDIES}")
         self.line += piece.count("\n")
         return piece
 
@@ -141,7 +172,7 @@ def opened(path: str | Path) -> Iterator[Source]:
             # Duplicate the descriptor, so that closing it leaves standard input open.
             raw = io.FileIO(os.dup(0) if is_input else os.fspath(path))
             file = stack.enter_context(io.BufferedReader(raw, HEAD_BYTES))
-            opener = next((opener for magic, opener in _PACKED if file.peek(8).startswith(magic)), None)
+            opener = next((opener for magic, opener in _PACKED if re.match(magic, file.peek())), None)
             stream = file
             if opener is not None:
                 stream = stack.enter_context(io.BufferedReader(opener(file), HEAD_BYTES))

@@ -8,7 +8,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from itertools import chain, islice
 
-from meshnode.evaluation.datasets.code_pages import warn_of_data
+from meshnode.evaluation.datasets.data_warnings import warn_of_data
 
 _SAMPLE_ROWS = 20
 _TOTAL = re.compile(

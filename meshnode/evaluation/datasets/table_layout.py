@@ -14,8 +14,8 @@ from itertools import chain, islice, zip_longest
 from typing import NamedTuple
 
 from meshnode.errors import InvalidInput
-from meshnode.evaluation.datasets.code_pages import warn_of_data
 from meshnode.evaluation.datasets.column_mapping import positional_name
+from meshnode.evaluation.datasets.data_warnings import warn_of_data
 from meshnode.evaluation.datasets.field_names import header_evidence, is_common_name
 
 SAMPLE_ROWS = 200

@@ -11,7 +11,7 @@ from contextlib import closing
 from typing import Any
 
 from meshnode.errors import InvalidInput
-from meshnode.evaluation.datasets.code_pages import DataWarning, warn_of_data
+from meshnode.evaluation.datasets.data_warnings import DataWarning, warn_of_data
 from meshnode.evaluation.datasets.file_source import Source
 from meshnode.evaluation.datasets.table_layout import Row, examples_of
 

@@ -32,8 +32,8 @@ QUESTIONS = ("messages", "question", "prompt", "input", "text")
 log = get_logger("meshnode.controllers")
 
 
-def _read(path: str) -> list[dict[str, Any]]:
-    return list(islice(read_examples(path), MOST_EXAMPLES))
+def _read(path: str, encoding: str | None) -> list[dict[str, Any]]:
+    return list(islice(read_examples(path, encoding=encoding), MOST_EXAMPLES))
 
 
 class QualityMonitor:
@@ -54,7 +54,7 @@ class QualityMonitor:
         settings = self._chooser.settings
         try:
             metric = find(settings.metric, self._own)
-            examples = await asyncio.to_thread(_read, settings.examples or "")
+            examples = await asyncio.to_thread(_read, settings.examples or "", settings.encoding)
         except MeshError as error:
             log.error(
                 "model quality checks disabled: cannot load the metric or examples",

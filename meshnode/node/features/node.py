@@ -24,7 +24,7 @@ from meshnode.core.tracing import within
 from meshnode.errors import Closed, InvalidInput
 from meshnode.evaluation.active_runs import ActiveEvaluations
 from meshnode.evaluation.coordinator import run_evaluation
-from meshnode.evaluation.dataset import Examples
+from meshnode.evaluation.dataset import Examples, with_encoding
 from meshnode.evaluation.options import EvaluateOptions
 from meshnode.evaluation.pinning import Pins
 from meshnode.evaluation.request import evaluation_request
@@ -254,6 +254,7 @@ class Node(CoreNode):
             100.0
         """
         request = evaluation_request(program, await self._completed(program, options))
+        examples = with_encoding(examples, options.get("encoding"))
         with self.active_evaluations.watch(program, request.on_progress) as note:
             request = replace(request, on_progress=note)
             async with self._run_scope("evaluate", program) as mesh:
@@ -271,6 +272,7 @@ class Node(CoreNode):
         on_progress = options.pop("on_progress", None)
         given = {label: await self._completed(program, {**options, **own}) for label, own in variants.items()}
         requests = {label: evaluation_request(program, one) for label, one in given.items()}
+        examples = with_encoding(examples, options.get("encoding"))
         async with self._run_scope("race", program) as mesh:
             pins = Pins(self.mesh, self.variables)
             return await race_variants(mesh, program, examples, requests, pins, on_progress)
@@ -291,6 +293,7 @@ class Node(CoreNode):
             MeshError: every example failed because of a missing key, model or file; or as in `evaluate`.
         """
         request = optimization_request(program, await self._completed(program, options))
+        examples = with_encoding(examples, options.get("encoding"))
         with self.active_evaluations.watch(program, request.on_progress, OPTIMIZATION) as note:
             request = replace(request, on_progress=note)
             async with self._run_scope("optimize", program) as mesh:

@@ -17,7 +17,7 @@ from meshnode.core.logs import get_logger
 from meshnode.core.run_warnings import collect_warnings, listen_for_warnings
 from meshnode.core.serialization import unpack
 from meshnode.errors import BudgetUsedUp, InvalidInput, MeshError
-from meshnode.evaluation.dataset import Examples
+from meshnode.evaluation.dataset import Examples, with_encoding
 from meshnode.evaluation.run_writer import open_run
 from meshnode.mesh import Caller, Mesh, State
 from meshnode.optimization.demos.given_data import GivenData
@@ -160,6 +160,7 @@ class Demos:
     ) -> Selection:
         async with self._scope(program, options) as (mesh, completed):
             request = selection_request(program, {**given, **completed})
+            train = with_encoding(train, options.get("encoding"))
             data = await GivenData.read(train, request.val, request.test)
             described = await describe_program(mesh, program, request)
             prepared = await prepare(mesh, program, data, request, described)

@@ -48,11 +48,11 @@ def test_examples_are_counted_and_a_metric_mismatch_warns(tmp_path: Path, capsys
 
 
 @pytest.mark.filterwarnings("default::meshnode.evaluation.datasets.DataWarning")
-def test_a_guessed_code_page_warns_once(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    (tmp_path / "excel.csv").write_bytes("question;answer\nGrößte Stadt?;Köln\n".encode("cp1252"))
-    found = precheck_files([str(tmp_path / "excel.csv")], [], "exact")
-    assert list(found.examples) == [{"question": "Größte Stadt?", "answer": "Köln"}]
-    assert capsys.readouterr().err.count("is not UTF-8; it was read as Windows-1252") == 1
+def test_a_data_warning_is_printed_once(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    (tmp_path / "twice.csv").write_text("question,answer\na,A\nquestion,answer\nb,B\n")
+    found = precheck_files([str(tmp_path / "twice.csv")], [], "exact")
+    assert len(list(found.examples)) == found.total
+    assert capsys.readouterr().err.count("twice.csv") == 1
 
 
 def test_the_result_is_printed_if_its_file_is_unwritable(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

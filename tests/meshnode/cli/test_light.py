@@ -51,7 +51,7 @@ async def test_importing_meshnode_loads_only_the_public_api(meshnode: CommandLin
 async def test_a_node_loads_no_extra_or_database_library_at_startup(meshnode: CommandLine) -> None:
     loaded = await loaded_by(meshnode, "-c", "import meshnode.cli.node.serve, meshnode.node")
     assert "meshnode.server.routes.runs" in loaded
-    assert loaded & {"chardet", "dspy", "numpy", "pyarrow", "redis", "sqlalchemy"} == set()
+    assert loaded & {"dspy", "numpy", "pyarrow", "redis", "sqlalchemy"} == set()
 
 
 async def test_members_imports_no_heavy_package(meshnode: CommandLine, node: StandIn) -> None:

@@ -43,6 +43,7 @@ BOTH = [
     ({"keep": "no"}, "keep is 'no'; give True or False"),
     ({"budget": "5"}, "budget is '5'; give a"),
     ({"budget_usd": "5"}, "budget_usd is '5'; give a number"),
+    ({"encoding": "ansi-ish"}, "there is no text encoding 'ansi-ish'; give one of Python's"),
     ({"runs": 5}, "runs is 5; give the URL of a store"),
     ({"on_progress": 5}, "on_progress is 5; give a function"),
 ]
@@ -127,7 +128,7 @@ async def test_node_validates_arguments_like_the_client():
 )
 def test_every_declared_option_has_a_default(declared, request_type):
     derived = {"warnings", "is_limit_given", "chooses_size"}  # from the state and max_demos
-    resolved = {"budget", "labels"}  # into another option
+    resolved = {"budget", "labels", "encoding"}  # into another option or the examples
     assert declared.__annotations__.keys() - resolved == set(request_type.__struct_fields__) - derived
 
 

@@ -1,6 +1,7 @@
 """A project's `.env` files are shipped with their settings and without their secrets."""
 
 import io
+from functools import partial
 
 import pytest
 from dotenv import dotenv_values
@@ -8,6 +9,7 @@ from dotenv import dotenv_values
 from meshnode.errors import InvalidInput
 from meshnode.shipping.dotenv_files import defined_names, read_env_file
 from meshnode.shipping.project import project_chunks, scan_project
+from meshnode.shipping.requirements import find_requirements
 from tests.meshnode.shipping.wheels import write_files
 
 SETTINGS = """
@@ -42,6 +44,15 @@ def test_settings_are_shipped_and_secrets_are_named(tmp_path, encoding):
     assert "hunter" not in shipped + repr(project)
     names = ["OPENAI_API_KEY", "DB_PASSWORD", "DATABASE_URL", "SERPER", "ODBC", "ACCOUNT", "line 19 of .env"]
     assert project.withheld == names
+
+
+@pytest.mark.parametrize("name", [".env", ".gitignore", ".meshnodeignore", "requirements.txt"])
+@pytest.mark.parametrize("line", ["# café\n".encode("cp1252"), "# appended\n".encode("utf-16-le")])
+def test_a_project_file_in_another_encoding_is_rejected(tmp_path, name, line):
+    read = partial(find_requirements, script=None) if name == "requirements.txt" else scan_project
+    (tmp_path / name).write_bytes(b"# first\n" + line)
+    with pytest.raises(InvalidInput, match=rf"{name}, line 2: .*it is not UTF-8 text; save it as UTF-8$"):
+        read(tmp_path)
 
 
 def test_which_files_are_shipped(tmp_path):

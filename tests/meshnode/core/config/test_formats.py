@@ -36,7 +36,7 @@ def test_a_file_is_read_however_it_was_saved(tmp_path: Path, encoding: str) -> N
         ("name = büro", "put strings in quotes"),
         ("call_timeout_s = 2,5", "write a decimal point"),
         ('data_dir = "C:\\Users\\anna"', "in single quotes"),
-        (GOOD.encode("cp1252"), "mesh.toml, line 2: it is not UTF-8; save it as UTF-8, or: iconv -f WINDOWS-1252"),
+        (GOOD.encode("cp1252"), "mesh.toml, line 2: it is not UTF-8 text; save it as UTF-8"),
     ],
 )
 def test_invalid_settings_get_a_hint(tmp_path: Path, text: str | bytes, told: str) -> None:

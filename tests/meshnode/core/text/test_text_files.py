@@ -30,14 +30,28 @@ def test_bom_encoding_and_line_endings_are_normalized(tmp_path: Path, data: byte
     assert read_text(tmp_path / "file") == TEXT
 
 
-def test_non_unicode_text_is_rejected_with_line_and_remedy(tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    ("data", "problem"),
+    [
+        (b"port = 1\n" + 'name = "büro"'.encode("cp1252"), "line 2: it is not UTF-8 text"),
+        (b"port = 1\r" + 'name = "büro"'.encode("mac-roman"), "line 2: it is not UTF-8 text"),
+        (TEXT.encode("utf-16") + b"x", "line 3: it is not UTF-16 text"),
+        ("port = 1".encode("utf-16-le"), "line 1: it has a NUL character, so it is not UTF-8 text"),
+        (b"port = 1\n" + "a = 2".encode("utf-16-le"), "line 2: it has a NUL character, so it is not UTF-8 text"),
+    ],
+)
+def test_another_encoding_is_rejected_with_line_and_remedy(tmp_path: Path, data: bytes, problem: str) -> None:
     file = tmp_path / "old.toml"
-    file.write_bytes(b"port = 1\n" + 'name = "büro"'.encode("cp1252"))
-    with pytest.raises(ConfigError, match=r"old.toml, line 2: it is not UTF-8; .*: iconv -f") as refused:
+    file.write_bytes(data)
+    with pytest.raises(ConfigError) as refused:
         read_text(file)
-    assert "ro" not in str(refused.value).partition("line 2")[2].partition(";")[0], "it may be a secret"
+    assert str(refused.value) == f"{file}, {problem}; save it as UTF-8", "the content may be a secret"
+
+
+def test_a_binary_or_missing_file_is_rejected(tmp_path: Path) -> None:
+    file = tmp_path / "old.toml"
     file.write_bytes(b"PK\x03\x04\0\0")
-    with pytest.raises(InvalidInput, match=r"--state .*old.toml: is not text"):
+    with pytest.raises(InvalidInput, match=r"--state .*old.toml, line 1: it has a NUL character"):
         read_text(file, called="--state", error=InvalidInput)
     with pytest.raises(ConfigError, match="none: No such file"):
         read_text(tmp_path / "none")

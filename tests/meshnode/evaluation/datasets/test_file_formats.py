@@ -49,7 +49,9 @@ def put(folder: Path, name: str, content: str | bytes, encoding: str = "utf-8") 
         "mark.jsonl": LINES.encode("utf-8-sig"),
         "notepad.jsonl": LINES.encode("utf-16"),
         "big_endian.jsonl": b"\xfe\xff" + LINES.encode("utf-16-be"),
-        "lost_mark.jsonl": LINES.encode("utf-16-le"),
+        "misnamed.csv": LINES,
+        "misnamed_commas.csv": LINES.replace("}\n", "},\n"),
+        "misnamed_array.tsv": json.dumps(ROWS, indent="\t"),
         "windows.jsonl": LINES.replace("\n", "\r\n"),
         "old_mac.jsonl": LINES.replace("\n", "\r"),
         "blank_lines.jsonl": "\n\n" + LINES.replace("\n", "\n  \n"),
@@ -71,7 +73,7 @@ def put(folder: Path, name: str, content: str | bytes, encoding: str = "utf-8") 
         "comma.csv": table(),
         "CAPITALS.CSV": table(),
         "excel_usa.csv": table().encode("utf-8-sig"),
-        "excel_germany.csv": table(";").encode("cp1252"),
+        "excel_germany.csv": table(";"),
         "excel_france.csv": table(";").encode("utf-8-sig"),
         "excel_unicode_text.txt": table("\t").encode("utf-16"),
         "tabs.tsv": table("\t"),
@@ -90,39 +92,35 @@ def put(folder: Path, name: str, content: str | bytes, encoding: str = "utf-8") 
     }.items(),
     ids=lambda value: value if isinstance(value, str) and len(value) < 40 else "",
 )
-@pytest.mark.filterwarnings("ignore:.*was read as")
 def test_the_same_examples_in_every_form(tmp_path: Path, name: str, content: str | bytes) -> None:
     assert list(read_examples(put(tmp_path, name, content))) == ROWS
 
 
 @pytest.mark.parametrize(
-    ("page", "question", "answer"),
+    "first",
     [
-        ("cp1252", "Wo liegt Köln?", "am Rhein"),
-        ("cp1252", "Où est né Zola?", "à Paris"),
-        ("cp1252", "What’s “up” – here?", "it’s 5 €"),  # noqa: RUF001 - what Word makes of quotes
-        ("cp1250", "Gdzie leży Łódź?", "w środkowej Polsce"),
-        ("cp1251", "Столица России?", "Москва"),
-        ("cp1253", "Ποια είναι η πρωτεύουσα;", "Αθήνα"),
-        ("cp1254", "Türkiye'nin başkenti neresi?", "Ankara, İstanbul değil"),
-        ("cp932", "日本の首都はどこですか", "東京"),
-        ("gbk", "中国的首都是哪里", "北京"),
-        ("big5", "台灣的首都是哪裡", "台北"),
-        ("cp949", "한국의 수도는 어디입니까", "서울"),
+        *("ORCID", "ORC", "PAR1", "ARROW1", "FEA1", "BZh", "BZh9 unit", "SQLite format 3"),
+        *("[urgent] the printer is down", "[1] a source", "[ ] to do", "[[Paris]]", "{name} is late", "{{name}}"),
+        "```x``` fails",
     ],
 )
-def test_legacy_code_pages_are_read_with_a_warning(tmp_path: Path, page: str, question: str, answer: str) -> None:
-    rows = [{"question": question, "answer": answer}]
-    file = put(tmp_path, "data.csv", table(";", rows), page)
-    with pytest.warns(UserWarning, match="data.csv is not UTF-8; it was read as"):
-        assert list(read_examples(file)) == rows
+@pytest.mark.parametrize(("name", "delimiter"), [("a.csv", ","), ("a.tsv", "\t"), ("a.csv.gz", ";"), ("a.txt", ",")])
+def test_a_table_may_begin_like_another_format(tmp_path: Path, name: str, delimiter: str, first: str) -> None:
+    content = f"{first}{delimiter}a\nsecond{delimiter}b\n".encode()
+    file = put(tmp_path, name, gzip.compress(content) if name.endswith(".gz") else content)
+    rows = [list(row.values()) for row in read_examples(file, header=False)]
+    assert rows == [[first, "a"], ["second", "b"]]
+
+
+@pytest.mark.parametrize("first", ['{"a": 1}', '[{"role": "user"}]', "[]", "{}", "['a']", "{'a': 1}", "[", "{ open"])
+def test_the_first_cell_of_a_table_may_be_json_or_resemble_it(tmp_path: Path, first: str) -> None:
+    file = put(tmp_path, "a.tsv", f"{first}\ta\nsecond\tb\n")
+    assert [row["column1"] for row in read_examples(file, header=False)] == [first, "second"]
 
 
 @pytest.mark.parametrize(
     ("name", "content", "told"),
     [
-        ("cp1252.jsonl", LINES.encode("cp1252", "replace"), "line 1: it is not UTF-8; .*: iconv -f WINDOWS-1252"),
-        ("stray.csv", table().encode() * 3 + b"\xeb,x\r\n", "line 10: it is not UTF-8"),
         ("nan.jsonl", '{"answer": "A", "weight": NaN}', "NaN is not valid JSON; write null"),
         ("twice.jsonl", '{"question": "a", "question": "b"}', "'question' appears twice in one object"),
         ("twice.csv", "question,question\na,b\n", "two columns are called 'question'"),
@@ -131,6 +129,10 @@ def test_legacy_code_pages_are_read_with_a_warning(tmp_path: Path, page: str, qu
         ("fence.csv", "```csv\nquestion,answer\na,b\n```", "a code fence"),
         ("comma.jsonl", '{"question": "a"}\n{"question": "b",}\n', "line 2: JSON is malformed: (expecting|illegal)"),
         ("python.jsonl", "{'question': 'a'}", "Python-style quotes; write it with json.dumps"),
+        ("python.txt", "{'question': 'a', 'answer': 'b'}\n" * 2, "Python-style quotes"),
+        ("rows.txt", '[["question", "answer"],\n["a", "b"]]', "a list; each item of the array must be an object"),
+        ("data.orc", b"ORC" + bytes(99), "an ORC file; convert it"),
+        ("data.db", b"SQLite format 3" + bytes(99), "an SQLite database; convert it"),
         ("word.jsonl", "{“question”: “a”}", "typographic quotes"),
         ("cut.json", json.dumps(ROWS, indent=1)[:-9], "line 6: JSON is malformed: the value that starts here is"),
         ("cut.json", json.dumps(ROWS, indent=1)[:-2], "the file ends inside the array"),

@@ -168,10 +168,12 @@ async def test_nested_model_group_is_rejected() -> None:
 async def test_quality_is_measured_with_examples(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("meshnode.node.controllers.model_quality.WARMUP_INTERVAL_S", 0.001)
     examples = tmp_path / "dev.jsonl"
-    examples.write_text("".join(json.dumps({"question": f"{n}?", "answer": "forty two"}) + "\n" for n in range(5)))
+    lines = (json.dumps({"question": f"{n}?", "answer": "forty two"}) + "\n" for n in range(5))
+    examples.write_text("".join(lines), "utf-16-le")
     async with AsyncExitStack() as stack:
         one, two = [await stack.enter_async_context(Stub(completion(text))) for text in ("no idea", "It is forty two.")]
-        served = await stack.enter_async_context(Served(one, two, floor=0.8, examples=str(examples)))
+        group = {"floor": 0.8, "examples": str(examples), "encoding": "utf-16-le"}
+        served = await stack.enter_async_context(Served(one, two, **group))
         engine = components_of(served.node).controllers.engine
         served.look()
         (described,) = [parameter for parameter in engine.describe() if parameter["knob"] == "models best"]
