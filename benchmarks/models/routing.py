@@ -102,7 +102,7 @@ class Arm:
             max_demos=0,
             race=False,  # the peers replay every candidate on every example
             test_share=0,
-            budget=1 + candidates,
+            max_trials=1 + candidates,
             distributed=True,
             seed=rng.randrange(1000),
             keep=False,

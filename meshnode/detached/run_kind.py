@@ -50,7 +50,7 @@ class PreparedSubmission:
 class RunKind(RunTraits):
     """A kind of detached run. name: as it is stored in the run's record.
 
-    options: the TypedDict of its options. budget_means: the option for which `budget` is an alias.
+    options: the TypedDict of its options.
     prepare: checks a submission. None for a kind that has its own way to submit, as jobs do.
     execute: runs or resumes it, and stores its result as JSON in the part `inputs.RESULT`. result: that result's type.
     has_trials: its rows belong to trials. retries_rows: it can run its failed rows again.
@@ -60,7 +60,6 @@ class RunKind(RunTraits):
     name: str
     execute: Execute
     options: type = DetachedOptions
-    budget_means: str = "budget_usd"
     prepare: Callable[[Submission], Awaitable[PreparedSubmission]] | None = None
     result: type = dict
     has_trials: bool = False

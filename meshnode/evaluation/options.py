@@ -204,21 +204,29 @@ def check_option(name: str, given: Any, rule: Rule) -> None:
         raise InvalidInput(f"{name} is {description}; give {rule.wanted}, or leave it out")
 
 
-def validated(method: str, declared: type, options: Mapping[str, Any], *, budget_means: str) -> dict[str, Any]:
+def validated(method: str, declared: type, options: Mapping[str, Any]) -> dict[str, Any]:
     """Check all options of a method, and resolve `budget`, `labels` and `encoding` in them. Raises InvalidInput."""
+    if "max_trials" in declared.__annotations__:
+        refuse_budget(method, options)
     if unknown := options.keys() - declared.__annotations__.keys():
         known = ", ".join(sorted(declared.__annotations__.keys() - {"budget"}))
         raise InvalidInput(f"{method} has no option {min(unknown)!r}; it has {known}")
     check_options(declared, options)
     found = dict(options)
     if "budget" in found:
-        found[budget_means] = resolve_budget_alias(budget_means, found.get(budget_means), found.pop("budget"))
+        found["budget_usd"] = resolve_budget_alias("budget_usd", found.get("budget_usd"), found.pop("budget"))
     if "labels" in found:
         found["metric"] = apply_labels(found.get("metric", "exact"), found.pop("labels"))
     encoding = found.pop("encoding", None)
     for name in found.keys() & {"train", "val", "test"}:
         found[name] = with_encoding(found[name], encoding)
     return found
+
+
+def refuse_budget(method: str, options: Mapping[str, Any]) -> None:
+    """Raise InvalidInput if an optimization is given `budget`, which could mean trials or dollars."""
+    if "budget" in options:
+        raise InvalidInput(f"{method} has no option 'budget'; give max_trials for trials, or budget_usd for dollars")
 
 
 def apply_labels(metrics: Metrics, labels: Labels | None) -> Metrics:

@@ -91,7 +91,7 @@ class PreparedRun(msgspec.Struct, frozen=True):
 def evaluation_request(program: str, options: Mapping[str, Any]) -> EvaluationRequest:
     """Validate the arguments of `evaluate`. Raises InvalidInput."""
     check_metrics(program, options.get("metric", "exact"))
-    fields = normalized(validated("evaluate", EvaluateOptions, options, budget_means="budget_usd"))
+    fields = normalized(validated("evaluate", EvaluateOptions, options))
     if fields.get("state") is not None:
         with RunWarnings().as_current() as warnings:
             fields["state"] = state_as_json(fields["state"])

@@ -37,7 +37,6 @@ class OptimizationOptions(RunOptions, FileOptions, total=False):
         reflection_model: the mesh model that writes instructions for the strategy "gepa"; by default the program's.
         teacher: the mesh model whose successful runs become demos. Scores and the result do not use it.
         max_trials: the number of candidates to try, including the base.
-        budget: an alias of it.
         train: labeled examples for demos. Defaults to a seeded half of the examples, which is then excluded from
             scoring.
         test: examples for the held-out score.
@@ -66,7 +65,6 @@ class OptimizationOptions(RunOptions, FileOptions, total=False):
     teacher: Annotated[str | None, TEACHER]
     options: Mapping[str, Any]
     max_trials: Annotated[int, INTEGER]
-    budget: Annotated[int, INTEGER]
     train: "Examples | None"
     test: "Examples | None"
     test_share: Annotated[float, NUMBER]

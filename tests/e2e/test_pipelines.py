@@ -40,7 +40,7 @@ def test_a_blocking_mesh_runs_pipelines_and_optimizes(pair: Cluster) -> None:
         assert result.output == {"answer": "ba"}
         rows = [{"text": "ab", "answer": "AB"}] * 4
         best = mesh.optimize(
-            "shouting", rows, metric="mirrored", max_demos=0, variables=["shout"], budget=6, distributed=True
+            "shouting", rows, metric="mirrored", max_demos=0, variables=["shout"], max_trials=6, distributed=True
         )
         assert (best.base_score, best.score, best.state) == (0.0, 100.0, {"variables": {"shout": True}})
         assert mesh.call_tool("node-1", "validate", {"answer": "ok"}).startswith("ok by ")

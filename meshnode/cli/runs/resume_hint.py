@@ -101,5 +101,5 @@ def _next_budget(run: str | None, error: BudgetUsedUp) -> float | None:
 
 
 def _budget_option() -> click.Parameter | None:
-    """Return the present command's --budget-usd. In `optimize`, --budget is not a spelling of it."""
+    """Return the present command's --budget-usd."""
     return next((one for one in click.get_current_context().command.params if "--budget-usd" in one.opts), None)

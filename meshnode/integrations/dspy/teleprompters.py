@@ -17,6 +17,7 @@ from meshnode.core.logs import get_logger
 from meshnode.core.run_warnings import RunWarnings, active_warnings
 from meshnode.core.serialization import pack
 from meshnode.errors import InvalidInput, MeshError
+from meshnode.evaluation.options import refuse_budget
 from meshnode.evaluation.results import Row
 from meshnode.evaluation.scheduler.messages import RunTask
 from meshnode.integrations.dspy import internals
@@ -110,6 +111,7 @@ class Optimize(Teleprompter):
         num_candidate_programs: int | None = None,
         **unsupported: Any,
     ) -> None:
+        refuse_budget("Optimize", unsupported)
         refuse_others("Optimize", unsupported)
         self.teacher_settings = teacher_settings
         self.metric_threshold = metric_threshold

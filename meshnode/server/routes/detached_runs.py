@@ -31,6 +31,7 @@ from meshnode.evaluation.stored_row import to_row, to_stored_row
 from meshnode.gateway.http.request_body import decode_body, read_body
 from meshnode.optimization.demos.request import inline_data
 from meshnode.optimization.history import KIND as OPTIMIZATION
+from meshnode.optimization.request import with_max_trials
 from meshnode.optimization.results import OptimizationResult
 from meshnode.server.client_warnings import client_warnings
 from meshnode.server.node_protocol import ServedNode
@@ -109,7 +110,7 @@ async def _upload(node: ServedNode, body: LineBody) -> RunHandle:
         raise InvalidInput("optimize: give train and test as lists of objects, and base as an object") from None
     if misplaced := search.keys() & {"program", "examples", "state", "self"}:
         raise InvalidInput(f"optimize has no option {min(misplaced)!r}; leave it out")
-    return await node.detached.optimize(program, read_examples(body), **search | options)
+    return await node.detached.optimize(program, read_examples(body), **with_max_trials(search | options))
 
 
 async def get_status(request: Request) -> Response:

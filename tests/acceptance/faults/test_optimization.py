@@ -58,7 +58,7 @@ def test_optimize_finds_a_better_state_within_the_rate_limit(
     model.start("--rate", "60", "--burst", "40")
     common = ("word_of", str(data), "--metric", "exact", "--node", "node-1")
     found = cluster.json(
-        "optimize", *common, "--strategy", "bootstrap", "--budget", "8", "--demos", "16", "--base", str(base),
+        "optimize", *common, "--strategy", "bootstrap", "--max-trials", "8", "--demos", "16", "--base", str(base),
         "--rate", "60", "--out", str(best),
     )  # fmt: skip
     counted = model.statistics()
@@ -91,7 +91,7 @@ def test_killed_optimization_resumes_without_repeating_requests(
 ) -> None:
     start_two(cluster)
     data = str(data_of(tmp_path, 30))
-    options = ("--strategy", "genetic", "--budget", "7", "--demos", "8", "--checkpoint-every", "3", "--rate", "100")
+    options = ("--strategy", "genetic", "--max-trials", "7", "--demos", "8", "--checkpoint-every", "3", "--rate", "100")
     arguments = ("optimize", "word_of", data, "--metric", "exact", *options, "--node", "node-1", "--json")
     whole = cluster.json(*arguments[:-1])
     total_requests = model.asked

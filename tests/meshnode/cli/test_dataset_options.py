@@ -107,7 +107,7 @@ async def test_a_spreadsheet_is_evaluated_and_improved(meshnode: CommandLine, tm
     (tmp_path / "own.py").write_text(APP)
     (tmp_path / "data.csv").write_text("Fragen\r\n\r\nprompt;gold\r\na;A\r\nb;B\r\nbroken;C\r\n", encoding="utf-16")
     common = ("data.csv", "--metric", "exact", "--app", "own:app", "--map", "question=prompt,answer=gold")
-    runs = ("--runs", f"file://{tmp_path}/runs", "--demos", "0", "--budget", "4", "--out", "models/best.json")
+    runs = ("--runs", f"file://{tmp_path}/runs", "--demos", "0", "--max-trials", "4", "--out", "models/best.json")
     outcome = await meshnode.run("optimize", "qa", *common, "--vary", "style=plain, rich", *runs)
     assert outcome.code == 0, outcome.err
     assert json.loads((tmp_path / "models" / "best.json").read_text()) == {"variables": {"style": "rich"}}

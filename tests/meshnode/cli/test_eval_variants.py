@@ -91,7 +91,7 @@ async def test_a_resumed_evaluation_ignores_later_promotions(node):
 
 async def test_an_optimization_is_compared_by_its_best_trial(node, capsys):
     base = await node.evaluate("qa", EXAMPLES)
-    found = await node.optimize("qa", EXAMPLES, instructions=["yes"], max_demos=0, budget=2)
+    found = await node.optimize("qa", EXAMPLES, instructions=["yes"], max_demos=0, max_trials=2)
     assert (found.base_score, found.score, found.best) == (0, 75, 1)
     with meshnode.runs.load(base.run) as before, meshnode.runs.load(found.run) as after:
         print_comparison(before, after, 1)

@@ -91,11 +91,17 @@ async def test_it_optimizes_in_this_process_and_the_run_can_be_shown(meshnode: C
     assert scored["score"] > 50.0
 
 
+async def test_budget_is_refused_with_both_of_its_meanings(meshnode: CommandLine) -> None:
+    outcome = await meshnode.run("optimize", "qa", "data.csv", "--metric", "exact", "--budget", "0.5")
+    assert outcome.code == 2
+    assert "give --max-trials for trials, or --budget-usd for dollars" in outcome.error
+
+
 async def test_ctrl_c_saves_progress_and_prints_the_resume_command(meshnode: CommandLine, tmp_path: Path) -> None:
     (tmp_path / "own.py").write_text(APP)
     data = write(tmp_path / "slow.jsonl", seconds=0.05)
     store = f"sqlite:///{tmp_path}/runs.db"
-    options = ("--metric", "exact", "--budget", "100", "--app", "own:app", "--runs", store)
+    options = ("--metric", "exact", "--max-trials", "100", "--app", "own:app", "--runs", store)
     process = await meshnode.start("optimize", "nearest", str(data), *options)
     async with asyncio.timeout(150):
         while not (await meshnode.run("runs", "list", "--runs", store, "--json")).json:  # noqa: ASYNC110 - elsewhere

@@ -98,7 +98,7 @@ async def test_a_run_of_errors_replaces_the_report_but_not_earlier_rows(meshnode
     assert b"<error" in contents(project)["old.xml"]
 
 
-@pytest.mark.parametrize("command", ["eval", "optimize --budget 1"])
+@pytest.mark.parametrize("command", ["eval", "optimize --max-trials 1"])
 async def test_output_of_the_app_goes_to_stderr(meshnode, project, command):
     done = await meshnode.run(*f"{command} qa dev.jsonl {LOCAL} --json".split())
     assert done.code == 0, done.err

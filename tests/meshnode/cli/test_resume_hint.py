@@ -40,7 +40,7 @@ def hint_of(monkeypatch: pytest.MonkeyPatch, line: str) -> str:
     [
         "eval qa d --metric exact --budget 1",
         "eval qa d --metric exact --budget-usd=1 --repeat 3",
-        "optimize qa d --metric exact --budget 7 --budget-usd 1",
+        "optimize qa d --metric exact --max-trials 7 --budget-usd 1",
         "optimize qa d --metric exact --model a --model b --budget-usd 1",
         "demos select qa d -k 3 --budget-usd 1",
     ],

@@ -103,7 +103,7 @@ async def test_pinned_variables_last_through_a_change_and_a_resume(node, detache
 
 @pytest.mark.parametrize("how", ["following", "pinned", "detached"])
 async def test_an_optimization_pins_its_variables_or_is_mixed(node, how):
-    options = {"instructions": ["!", "?"], "max_demos": 0, "budget": 3, "parallel": 1, "name": "search"}
+    options = {"instructions": ["!", "?"], "max_demos": 0, "max_trials": 3, "parallel": 1, "name": "search"}
 
     async def run():
         if how == "detached":
@@ -113,7 +113,7 @@ async def test_an_optimization_pins_its_variables_or_is_mixed(node, how):
     result = await changed_midway(node, run())
     assert result.mixed == (["variable wording: no, then yes"] if how == "following" else [])
     if how != "detached":
-        resumed = await node.optimize("qa", EXAMPLES[:4], run="search", **{**options, "budget": 4})
+        resumed = await node.optimize("qa", EXAMPLES[:4], run="search", **{**options, "max_trials": 4})
         assert (resumed.mixed, resumed.run) == (result.mixed, result.run)
 
 

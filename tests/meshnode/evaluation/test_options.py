@@ -5,7 +5,7 @@ import pytest
 import meshnode
 from meshnode import EvaluateOptions, OptimizeOptions
 from meshnode.evaluation.request import EvaluationRequest, evaluation_request
-from meshnode.optimization.request import OptimizationRequest, optimization_request
+from meshnode.optimization.request import OptimizationRequest, optimization_request, with_max_trials
 from tests.e2e.app import app, reverse
 
 DATA = [{"text": text, "answer": text[::-1]} for text in ("abc", "de", "f")]
@@ -41,7 +41,6 @@ BOTH = [
     ({"task_timeout_s": "3"}, "task_timeout_s is '3'; give a number of seconds above 0"),
     ({"task_timeout_s": 0}, "task_timeout_s is 0; give"),
     ({"keep": "no"}, "keep is 'no'; give True or False"),
-    ({"budget": "5"}, "budget is '5'; give a"),
     ({"budget_usd": "5"}, "budget_usd is '5'; give a number"),
     ({"encoding": "ansi-ish"}, "there is no text encoding 'ansi-ish'; give one of Python's"),
     ({"runs": 5}, "runs is 5; give the URL of a store"),
@@ -49,6 +48,7 @@ BOTH = [
 ]
 TO_EVALUATE = [
     ({"max_trials": 5}, "evaluate has no option 'max_trials'; it has budget_usd, cache"),
+    ({"budget": "5"}, "budget is '5'; give a number"),
     ({"run": 5}, "run is 5; give the id of a run"),
     ({"total": "many"}, "total is 'many'; give an integer"),
     ({"retry_timeouts": "no"}, "retry_timeouts is 'no'; give True or False"),
@@ -58,7 +58,8 @@ TO_OPTIMIZE = [
     ({"base": 5}, "the state is a int; give a dict"),
     ({"base": {"demos": object()}}, "base: a state must be JSON-serializable"),
     ({"max_demos": 1.5}, "max_demos is 1.5; give an integer"),
-    ({"budget": 1.5}, "budget is 1.5; give an integer"),
+    ({"max_trials": 1.5}, "max_trials is 1.5; give an integer"),
+    ({"budget": 5}, "optimize has no option 'budget'; give max_trials for trials, or budget_usd for dollars"),
     ({"rate": "fast"}, "rate is 'fast'; give a number"),
     ({"instructions": [5]}, "instructions is [5]; give a list of strings"),
     ({"variables": 5}, "variables: 5 is not a name; give names"),
@@ -132,12 +133,19 @@ def test_every_declared_option_has_a_default(declared, request_type):
     assert declared.__annotations__.keys() - resolved == set(request_type.__struct_fields__) - derived
 
 
-def test_budget_is_an_alias_of_dollars_in_evaluate_and_of_trials_in_optimize():
+def test_budget_is_an_alias_of_dollars_in_evaluate():
     assert evaluation_request("qa", {"budget": 2}) == evaluation_request("qa", {"budget_usd": 2.0})
-    assert optimization_request("qa", {"budget": 2}) == optimization_request("qa", {"max_trials": 2})
-    both = optimization_request("qa", {"budget": 2, "budget_usd": 3})
-    assert (both.max_trials, both.budget_usd) == (2, 3.0)
     with pytest.raises(meshnode.InvalidInput, match="give only budget_usd"):
         evaluation_request("qa", {"budget": 2, "budget_usd": 3})
+
+
+def test_budget_means_trials_in_the_stored_options_of_an_optimization():
+    request = optimization_request("qa", with_max_trials({"budget": 2, "budget_usd": 3}))
+    assert (request.max_trials, request.budget_usd) == (2, 3.0)
     with pytest.raises(meshnode.InvalidInput, match="give only max_trials"):
-        optimization_request("qa", {"budget": 2, "max_trials": 3})
+        with_max_trials({"budget": 2, "max_trials": 3})
+
+
+def test_a_detached_optimization_has_no_budget_option(mesh):
+    with pytest.raises(meshnode.InvalidInput, match="no option 'budget'; give max_trials for trials, or budget_usd"):
+        mesh.detached.optimize("reverse", DATA, budget=5)

@@ -89,7 +89,7 @@ async def test_an_optimization_is_written_by_the_last_retry_at_shutdown(obstacle
     monkeypatch.setattr(failed_writes, "RETRY_S", 3600)
     node = await nodes.start("one", app=app, workers=1)
     await node.variables.register("n", int, 0)
-    result = await node.optimize("reverse", DATA, variables={"n": [1, 2]}, max_demos=0, budget=2)
+    result = await node.optimize("reverse", DATA, variables={"n": [1, 2]}, max_demos=0, max_trials=2)
     assert "was not kept" in result.save_error
     obstacle.unlink()
     await node.stop()

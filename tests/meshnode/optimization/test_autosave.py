@@ -15,7 +15,7 @@ DATA = [{"text": text, "answer": text[::-1]} for text in ("abc", "de", "f")]
 
 
 async def optimize(program="reverse", examples=DATA, **options):
-    arguments = {"variables": {"style": ["plain", "rich"]}, "max_demos": 0, "budget": 3, **options}
+    arguments = {"variables": {"style": ["plain", "rich"]}, "max_demos": 0, "max_trials": 3, **options}
     async with meshnode.Node(meshnode.Config(port=0, http=False), app=app) as node:
         return await node.optimize(program, examples, **arguments)
 
@@ -38,7 +38,7 @@ async def test_run_is_saved_and_resumable_by_default(url):
     assert load_trials(store, result.run) == result.trials
     assert len(store.load_finished(result.run, limit=100)) == result.evaluated
     store.close()
-    more = await optimize(run=result.run, budget=5)
+    more = await optimize(run=result.run, max_trials=5)
     assert more.run == result.run
     assert more.trials[:3] == result.trials
     assert (await optimize(keep=False)).run is None

@@ -62,18 +62,18 @@ async def test_an_optimization_stops_after_the_base_and_a_sample(strategy):
 
 @pytest.mark.parametrize("strategy", STRATEGIES)
 async def test_an_optimization_goes_on_if_few_examples_can_be_solved(strategy):
-    base = await search(program := Scripted(lambda *_: 1), budget=1, test_share=0)
+    base = await search(program := Scripted(lambda *_: 1), max_trials=1, test_share=0)
     for solvable in sorted(n for _, n in program.runs)[:: base.examples // 2]:
 
         def score(state, n, solvable=solvable):
             return "demos" in state and n == solvable
 
-        assert (await search(Scripted(score), strategy=strategy, budget=6, test_share=0)).score > 0
+        assert (await search(Scripted(score), strategy=strategy, max_trials=6, test_share=0)).score > 0
 
 
 @pytest.mark.parametrize("max_demos", [0, 4])
 async def test_an_optimization_goes_on_if_one_of_many_instructions_works(max_demos):
-    options = {"instructions": [f"Rule {number}." for number in range(30)], "budget": 31, "max_demos": max_demos}
+    options = {"instructions": [f"Rule {number}." for number in range(30)], "max_trials": 31, "max_demos": max_demos}
     result = await search(Scripted(lambda state, n: state.get("instructions") == "Rule 7." and n % 4), **options)
     assert (result.base_score, result.state["instructions"]) == (0, "Rule 7.")
 
@@ -85,7 +85,7 @@ async def test_a_base_of_0_costs_no_extra_runs_if_the_first_candidate_works():
 
 
 async def test_0_is_a_success_if_the_target_is_negative():
-    assert (await search(Scripted(lambda *_: 0), target=-50, budget=5)).meets_target
+    assert (await search(Scripted(lambda *_: 0), target=-50, max_trials=5)).meets_target
 
 
 class Unsolvable(World):

@@ -25,7 +25,7 @@ from tests.meshnode.optimization.nearest import Program, examples, mesh_with
 
 
 async def improve(program: Program, **options: Any) -> OptimizationResult:
-    arguments = {"strategy": "random", "budget": 12, "max_demos": 6, "distributed": True, **options}
+    arguments = {"strategy": "random", "max_trials": 12, "max_demos": 6, "distributed": True, **options}
     return await optimize(as_mesh(mesh_with(program)), "qa", examples(), **arguments)
 
 
@@ -52,7 +52,7 @@ async def test_variables_are_varied_without_demos() -> None:
     demos = [{"n": n, "answer": str(n // 10)} for n in (4, 14, 24, 34, 44, 54)]
     base = {"demos": demos, "variables": {"skew": 30}}
     skews = domains({"skew": Range(-30, 30)}, [])
-    result = await improve(Program(), base=base, max_demos=0, variables=skews, strategy="beam", budget=40)
+    result = await improve(Program(), base=base, max_demos=0, variables=skews, strategy="beam", max_trials=40)
     assert (result.train, result.examples) == (0, 34)
     assert result.base_score < 20.0
     assert result.score == 100.0
@@ -93,7 +93,7 @@ async def test_unbuildable_state_fails_only_its_trial() -> None:
                 raise AppError("program 'qa': not 13")
             return await super().answer(task)
 
-    result = await improve(Picky(), max_demos=0, variables=domains({"skew": [13, 1]}, []), budget=8, seed=1)
+    result = await improve(Picky(), max_demos=0, variables=domains({"skew": [13, 1]}, []), max_trials=8, seed=1)
     errors = {trial.error for trial in result.trials}
     assert errors == {"", "program 'qa': not 13"}
     assert len(result.trials) == 3
@@ -162,7 +162,7 @@ async def test_interrupted_run_resumes_without_repeating_work(
     # Rows that run ahead and hedged requests depend on timing, and may be cancelled before they count.
     monkeypatch.setattr("meshnode.evaluation.race_runner.AHEAD_PER_SLOT", 0)
     monkeypatch.setattr("meshnode.optimization.trial_runner.HEDGE_SAMPLES", 10_000)
-    options: dict[str, Any] = {"strategy": strategy, "budget": 10, "parallel": 2, "checkpoint_every": 3}
+    options: dict[str, Any] = {"strategy": strategy, "max_trials": 10, "parallel": 2, "checkpoint_every": 3}
     uninterrupted = await improve(Program(), **options)
 
     class Cut(Program):

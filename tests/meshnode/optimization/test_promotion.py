@@ -111,10 +111,10 @@ async def test_runs_start_from_the_promotion_and_keep_it(nodes):
     RELEASE.set()
     assert (await running).score == 100
     assert (await a.evaluate("qa", [{"answer": "mine"}], state={"word": "mine"})).score == 100
-    found = await a.optimize("qa", [{"answer": "two"}] * 2, budget=2)
+    found = await a.optimize("qa", [{"answer": "two"}] * 2, max_trials=2)
     assert (found.base_score, found.state) == (100, {"word": "two"})
     await a.programs.promote("qa", {"word": "three"})
-    resumed = await a.optimize("qa", [{"answer": "two"}] * 2, budget=3, run=found.run)
+    resumed = await a.optimize("qa", [{"answer": "two"}] * 2, max_trials=3, run=found.run)
     assert (resumed.base_score, resumed.state) == (100, {"word": "two"})
 
 

@@ -59,7 +59,7 @@ async def node(ran):
 @pytest.mark.parametrize("more", [{}, {"instructions": ["Be rich."]}, {"train": DATA}])
 @pytest.mark.sweep
 async def test_a_program_that_only_reads_variables_is_given_nothing_else(node, more):
-    result = await node.optimize("styled", DATA, variables=["style"], strategy="beam", budget=8, **more)
+    result = await node.optimize("styled", DATA, variables=["style"], strategy="beam", max_trials=8, **more)
     assert (result.state, result.score) == ({"variables": {"style": "rich"}}, 100.0)
     assert (result.examples, result.train) == (8, 0), "nothing is held back for demos"
     assert {trial.error for trial in result.trials} == {""}
@@ -78,7 +78,7 @@ async def test_precheck_does_not_run_the_program(node, ran):
 
 
 async def test_stateful_program_still_gets_demos(node):
-    result = await node.optimize("shown", DATA, variables=["style"], budget=8)
+    result = await node.optimize("shown", DATA, variables=["style"], max_trials=8)
     assert result.score == 100.0
     assert result.state["demos"]
     assert (result.examples, result.train) == (4, 4)

@@ -15,7 +15,7 @@ pytestmark = [pytest.mark.xdist_group("dspy"), pytest.mark.filterwarnings("ignor
 
 def test_optimized_state_round_trips_through_a_program(mesh: meshnode.BlockingMesh, tmp_path: Path) -> None:
     found = mesh.optimize(
-        "two_steps", examples("dev"), train=examples("train"), metric="same", budget=3, max_demos=4, keep=False
+        "two_steps", examples("dev"), train=examples("train"), metric="same", max_trials=3, max_demos=4, keep=False
     )
     assert found.state["demos"]
     compiled = mesh.local(mesh.remote("two_steps", found.state))
@@ -39,7 +39,7 @@ def test_instructions_are_tried_with_a_program_of_one_predictor(mesh: meshnode.B
         "qa",
         examples("dev"),
         metric="same",
-        budget=2,
+        max_trials=2,
         max_demos=0,
         instructions=["Say it."],
         strategy="random",

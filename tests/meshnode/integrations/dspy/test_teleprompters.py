@@ -121,6 +121,8 @@ def test_the_budget_counts_the_service_tier(router):
 
 
 def test_examples_without_inputs_are_rejected(router):
+    with pytest.raises(InvalidInput, match="no option 'budget'; give max_trials for trials, or budget_usd"):
+        Optimize(routed, budget=5)
     with pytest.raises(InvalidInput, match=r"trainset\[0\].*with_inputs"):
         Optimize(routed).compile(dspy.Predict("ticket -> team"), trainset=[dspy.Example(ticket="a")])
     assert not router.bodies
