@@ -14,6 +14,7 @@ import sys
 from channels import forks
 from meshnode.workers import process_tree
 
+# -P instead of -I, because psutil may be installed for the user or on PYTHONPATH.
 _SCRIPT = r"""
 trap "" TERM
 groups=" "
@@ -25,7 +26,7 @@ while read -r verb group; do
     esac
 done
 for group in $groups; do kill -s KILL -- "-$group" 2>/dev/null; done
-exec "$0" -I "$1" "$2"
+exec "$0" -P "$1" "$2"
 """
 
 

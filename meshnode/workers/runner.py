@@ -31,7 +31,6 @@ from meshnode.programs.tasks.timeouts import UNDECLARED, build_s, build_timeout_
 from meshnode.recovery import Reason
 from meshnode.state.variable_declarations import connected, guarded, variables_here
 from meshnode.workers.output_capture import log_context
-from meshnode.workers.process_stats import name_thread
 from meshnode.workers.program_builder import Program, Programs
 from meshnode.workers.program_session import ProgramSession, Tools
 from meshnode.workers.protocol import (
@@ -64,6 +63,7 @@ from meshnode.workers.task_setup import (
     score_batch,
     task_variables,
 )
+from meshnode.workers.thread_names import name_thread
 from meshnode.workers.threads import Interrupted, Job, Threads
 from meshnode.workers.tool_client import ToolClient
 

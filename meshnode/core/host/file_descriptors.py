@@ -9,9 +9,10 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import errno
-import os
 import resource
 from typing import Any
+
+import psutil
 
 from meshnode.core.logs import get_logger
 
@@ -60,10 +61,7 @@ async def watch() -> None:
 
 
 def _open(limit: int) -> int | None:
-    for listing in ("/proc/self/fd", "/dev/fd"):
-        try:
-            return len(os.listdir(listing)) - 1  # exclude the descriptor that listdir opens
-        except OSError as error:
-            if error.errno == errno.EMFILE:
-                return limit
-    return None
+    try:
+        return int(psutil.Process().num_fds())
+    except OSError as error:
+        return limit if error.errno == errno.EMFILE else None

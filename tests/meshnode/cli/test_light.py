@@ -58,11 +58,13 @@ async def test_members_imports_no_heavy_package(meshnode: CommandLine, node: Sta
     loaded = await loaded_by(meshnode, "-m", "meshnode", "members")
     assert "meshnode.cli.connection.http_client" in loaded
     assert loaded & HEAVY == {"rich"}
+    assert "psutil" not in loaded
 
 
 async def test_a_worker_process_loads_no_node_dependencies(meshnode: CommandLine) -> None:
     loaded = await loaded_by(meshnode, "-c", "import meshnode.workers.process")
     assert loaded & HEAVY == {"asyncio", "zmq"}
+    assert "psutil" not in loaded
 
 
 async def test_start_reports_a_usage_error_on_one_line(meshnode: CommandLine) -> None:

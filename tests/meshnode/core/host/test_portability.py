@@ -141,3 +141,9 @@ def test_only_a_system_battery_counts(
     for name, text in attributes.items():
         (tmp_path / "supply" / name).write_text(text + "\n")
     assert host_traits.has_battery() is expected
+
+
+def test_a_machine_without_power_supplies_has_no_battery(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(host_traits, "POWER_SUPPLIES", tmp_path / "none")
+    monkeypatch.setattr(host_traits.psutil, "sensors_battery", (tmp_path / "none").stat)  # it lists the same folder
+    assert host_traits.has_battery() is False
