@@ -37,19 +37,21 @@ def marked_encoding(head: bytes) -> str | None:
     return next((encoding for mark, encoding in _BOMS if head.startswith(mark)), None)
 
 
-def decoding_problem(text: str, encoding: str, first_line: int = 1) -> str | None:
+def decoding_problem(text: str, encoding: str, *, first_line: int = 1, allows_nul: bool = False) -> str | None:
     """Describe the first sign that `text`, decoded with MARK_INVALID, has another encoding. None if there is none.
 
     NUL is such a sign, because ASCII text in UTF-16 is also valid UTF-8.
     """
-    if _INVALID not in text and "\0" not in text:
+    has_nul = not allows_nul and "\0" in text
+    if not has_nul and _INVALID not in text:
         return None
-    start = min(text.index(sign) for sign in (_INVALID, "\0") if sign in text)
+    signs = (_INVALID, "\0") if has_nul else (_INVALID,)
+    start = min(text.index(sign) for sign in signs if sign in text)
     line = first_line + text.count("\n", 0, start)
-    problem = f"it is not {encoding.removesuffix('-sig').upper()} text"
+    name = encoding.removesuffix("-sig").upper()
     if text[start] == "\0":
-        problem = f"it has a NUL character, so {problem}"
-    return f"line {line}: {problem}"
+        return f"line {line}: it has a NUL character, so it may not be {name} text"
+    return f"line {line}: it is not {name} text"
 
 
 def read_text(path: Path, *, called: str = "", error: type[MeshError] = ConfigError) -> str:

@@ -108,9 +108,8 @@ def read_file(path: str | Path, *, header: bool = True, encoding: str | None = N
             yield from warn_of_summary_rows(read_workbook(source, header=header), source.name)
             return
         source.refuse_other_kinds()
-        encoding = source.encoding(encoding)
         suffix = _suffix(source)
-        if _is_json(source.head.decode(encoding, "replace"), suffix):
+        if _is_json(source.head.decode(source.encoding(encoding), "replace"), suffix):
             with Text(source, encoding) as text:
                 yield from read_json(text)
             return

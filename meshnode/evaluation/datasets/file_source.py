@@ -119,14 +119,16 @@ def check_encoding(encoding: str | None) -> None:
 class Text:
     """Reads a file's text in chunks. `line` is the 1-based line on which the next chunk starts.
 
-    newline: as for `open`. Raises InvalidInput, with the line number, for undecodable bytes.
+    encoding: the user's, if any. newline: as for `open`. Raises InvalidInput, with the line number, for invalid bytes.
     """
 
-    def __init__(self, source: Source, encoding: str, *, newline: str | None = None) -> None:
+    def __init__(self, source: Source, encoding: str | None, *, newline: str | None = None) -> None:
         self.name = source.name
         self.line = 1
-        self._encoding = encoding
-        self._file = io.TextIOWrapper(source.stream, encoding, errors=MARK_INVALID, newline=newline)
+        self._encoding = source.encoding(encoding)
+        # Database exports may pad cells with NUL. Only the user can tell such a file from UTF-16.
+        self._allows_nul = encoding is not None and codecs.lookup(encoding).name == "utf-8"
+        self._file = io.TextIOWrapper(source.stream, self._encoding, errors=MARK_INVALID, newline=newline)
 
     def __enter__(self) -> Text:
         return self
@@ -152,7 +154,7 @@ class Text:
             yield line
 
     def _checked(self, piece: str) -> str:
-        problem = decoding_problem(piece, self._encoding, self.line)
+        problem = decoding_problem(piece, self._encoding, first_line=self.line, allows_nul=self._allows_nul)
         if problem is not None:
             raise InvalidInput(f"{self.name}, {problem}; {_ENCODING_REMEDIES}")
         self.line += piece.count("\n")

@@ -51,7 +51,7 @@ def test_settings_are_shipped_and_secrets_are_named(tmp_path, encoding):
 def test_a_project_file_in_another_encoding_is_rejected(tmp_path, name, line):
     read = partial(find_requirements, script=None) if name == "requirements.txt" else scan_project
     (tmp_path / name).write_bytes(b"# first\n" + line)
-    with pytest.raises(InvalidInput, match=rf"{name}, line 2: .*it is not UTF-8 text; save it as UTF-8$"):
+    with pytest.raises(InvalidInput, match=rf"{name}, line 2: .* UTF-8 text; save it as UTF-8$"):
         read(tmp_path)
 
 

@@ -36,8 +36,8 @@ def test_bom_encoding_and_line_endings_are_normalized(tmp_path: Path, data: byte
         (b"port = 1\n" + 'name = "büro"'.encode("cp1252"), "line 2: it is not UTF-8 text"),
         (b"port = 1\r" + 'name = "büro"'.encode("mac-roman"), "line 2: it is not UTF-8 text"),
         (TEXT.encode("utf-16") + b"x", "line 3: it is not UTF-16 text"),
-        ("port = 1".encode("utf-16-le"), "line 1: it has a NUL character, so it is not UTF-8 text"),
-        (b"port = 1\n" + "a = 2".encode("utf-16-le"), "line 2: it has a NUL character, so it is not UTF-8 text"),
+        ("port = 1".encode("utf-16-le"), "line 1: it has a NUL character, so it may not be UTF-8 text"),
+        (b"port = 1\n" + "a = 2".encode("utf-16-le"), "line 2: it has a NUL character, so it may not be UTF-8 text"),
     ],
 )
 def test_another_encoding_is_rejected_with_line_and_remedy(tmp_path: Path, data: bytes, problem: str) -> None:

@@ -50,7 +50,7 @@ def test_another_encoding_is_read_only_if_it_is_given(tmp_path, name, encoding):
     rows = rows_with(LABELS[encoding])
     file = save(tmp_path / name, rows, encoding)
     line = "[12]" if encoding.startswith("utf") else "3"  # the first NUL may follow the first line feed
-    with pytest.raises(InvalidInput, match=rf"{name}, line {line}: .*it is not UTF-8 text; {REMEDIES}"):
+    with pytest.raises(InvalidInput, match=rf"{name}, line {line}: .* UTF-8 text; {REMEDIES}"):
         list(read_examples(file))
     assert list(read_examples(file, encoding=encoding)) == rows
 
@@ -74,8 +74,8 @@ def test_a_byte_order_mark_decides(tmp_path, name, encoding, given):
         (b"\xef\xbb\xbfq,a\n\xe9,y\n", "cp1252", "line 2: it is not UTF-8 text"),
         (b"q,a\nx,y\n" + "z,y\n".encode("utf-16-le"), None, "line 3: it has a NUL character"),
         ("q,a\nx,y\n".encode("utf-16") + b"cc,dd\r\n", None, "line 3: it is not UTF-16 text"),
-        ("質問\t回答\n荷物\t配送\n".encode("utf-16-le"), None, "line 1: it has a NUL character"),
-        ("q,a\nx,y\n".encode("utf-16-le"), "cp1252", "line 1: it has a NUL character, so it is not CP1252 text"),
+        ("質問\t回答\n荷物\t配送\n".encode("utf-16-le"), None, "line 1: it is not UTF-8 text"),
+        ("q,a\nx,y\n".encode("utf-16-le"), "cp1252", "line 1: it has a NUL character, so it may not be CP1252 text"),
         (b"q,a\nx,\x81\n", "cp1252", "line 2: it is not CP1252 text"),
     ],
     ids=lambda value: value if isinstance(value, str) else "",
@@ -84,6 +84,17 @@ def test_the_error_names_the_first_invalid_line(tmp_path, data, given, problem):
     (tmp_path / "a.csv").write_bytes(data)
     with pytest.raises(InvalidInput, match=rf"a\.csv, {problem}.*; {REMEDIES}"):
         list(read_examples(tmp_path / "a.csv", encoding=given))
+
+
+def test_a_nul_is_kept_only_if_the_file_is_declared_to_be_utf8(tmp_path):
+    rows = rows_with("yes\0\0")
+    file = save(tmp_path / "a.csv", rows, "utf-8")
+    with pytest.raises(InvalidInput, match="line 3: it has a NUL character"):
+        list(read_examples(file))
+    assert list(read_examples(file, encoding="UTF8")) == rows
+    file.write_bytes(b"q,a\nx,\0\n\xe9,y\n")
+    with pytest.raises(InvalidInput, match="line 3: it is not UTF-8 text"):
+        list(read_examples(file, encoding="utf-8"))
 
 
 @pytest.mark.parametrize("given", ["utf-16", "UTF32"])
