@@ -65,15 +65,30 @@ def test_pinned_versions_are_installed_or_else_the_ranges_with_a_warning(tmp_pat
     assert install("greeting==3") == (["greeting-2"], False, True, True)
 
 
-@pytest.mark.parametrize(("status", "result"), [(0, "passed"), (1, "FAILED")])
-def test_ci_continues_after_a_failed_stage_and_lists_each_result(tmp_path: Path, status: int, result: str) -> None:
+CI_STAGES = {"install": "install", "lint": "ruff", "types": "mypy", "docs": "docs", "clients": "clients"}
+
+
+@pytest.mark.parametrize(
+    ("failing", "not_run"),
+    [
+        (None, []),
+        ("install", ["lint", "types", "docs", "clients"]),
+        ("lint", ["types", "docs", "clients"]),
+        ("types", ["clients"]),
+        ("docs", []),
+    ],
+)
+def test_ci_stops_at_a_lint_failure_continues_after_others_and_lists_each_result(tmp_path, failing, not_run) -> None:
     shutil.copytree(ROOT / ".ci", tmp_path / ".ci")
-    write_files(tmp_path, {"Makefile": f"install mypy:\n\texit {status}\ndocs clients:\n\ttrue\n"})
-    command = ["bash", tmp_path / ".ci/run", "--release", "types", "docs", "clients"]
+    rules = [f"{target}:\n\texit {int(stage == failing)}\n" for stage, target in CI_STAGES.items()]
+    write_files(tmp_path, {"Makefile": "".join(rules) + "spelling:\n"})
+    command = ["bash", tmp_path / ".ci/run", "--release", *CI_STAGES]
     done = subprocess.run(command, env={"PATH": os.environ["PATH"]}, capture_output=True, text=True)
-    rows = re.findall(r"^(\w+) +\d+:\d\d  (.+)", done.stdout, re.MULTILINE)
-    assert dict(rows) == {"install": result, "types": result, "docs": "passed", "clients": "passed", "total": result}
-    assert done.returncode == status
+    expected = dict.fromkeys([*CI_STAGES, "total"], "passed") | dict.fromkeys(not_run, "not run")
+    if failing:
+        expected |= {failing: "FAILED", "total": "FAILED"}
+    assert dict(re.findall(r"^(\w+) +\d+:\d\d  (.+)", done.stdout, re.MULTILINE)) == expected
+    assert done.returncode == bool(failing)
 
 
 def test_uv_gets_the_index_and_certificate_that_pip_would_use(tmp_path: Path) -> None:
