@@ -14,7 +14,7 @@ FULL_DEMO := $(BIN)/python -m examples.demo --full --nodes 5
 # module, which takes two thirds of a node's startup time.
 export PYTHONDONTWRITEBYTECODE :=
 
-.PHONY: demo demo-full demo-llm llm install pins test stalls acceptance slow-tests scenarios exhaustive release-check clients install-clients replay docker-test deploy-test docs seeds chaos lint ruff spelling mypy bench soak clean
+.PHONY: demo demo-full demo-llm llm install pins test stalls acceptance overlapping flood exhaustive release-check clients install-clients replay docker-test deploy-test docs seeds chaos lint ruff spelling mypy bench soak clean
 
 demo: $(DEMO_READY)  ## a variable, a demo selection and a DSPy job on a mesh whose nodes are killed, in about a minute
 	$(BIN)/python -m examples.demo
@@ -48,20 +48,22 @@ SUITE := --ignore tests/docker --ignore tests/acceptance --ignore tests/netns --
 test: $(READY)  ## the test suite, on 2 cores in 5 to 8 minutes
 	$(PYTEST) -n $(WORKERS) -m "not slow and not soak and not docker" $(SUITE) -p tests.support.skip_summary -rfE $(ARGS)
 
-acceptance: slow-tests scenarios  ## the tests marked slow, and long scenarios with real processes
-
-slow-tests: $(READY)
-	$(PYTEST) -n 3 -m "slow and not exhaustive and not soak and not docker" $(SUITE) $(ARGS)
-
+# Three of these workers always run. The others start a test only while the CPU has room.
+OVERLAPPING := $(PYTEST) -n 7 -p tests.support.spare_cpu
 # This test fills every core by itself. Other tests would deschedule its nodes, which rightly causes an election.
 FLOOD := tests/acceptance/faults/test_flood.py
 
-scenarios: $(READY)
-	$(PYTEST) -n 3 -m "not exhaustive and not soak" --ignore $(FLOOD) tests/acceptance tests/netns
+acceptance: overlapping flood  ## the tests marked slow, and long scenarios with real processes
+
+overlapping: $(READY)
+	$(OVERLAPPING) -m "slow and not exhaustive and not soak and not docker" --ignore tests/docker --ignore $(FLOOD) \
+		--deselect $(DOCS_TYPES) $(ARGS)
+
+flood: $(READY)
 	$(BIN)/python -m pytest $(FLOOD)
 
-exhaustive: $(READY)  ## the variants that `make acceptance` leaves out, such as a rolling upgrade from each release
-	$(PYTEST) -n 3 -m exhaustive $(ARGS)
+exhaustive: $(READY)  ## the variants that `make acceptance` leaves out, such as every workload with every fault
+	$(OVERLAPPING) -m exhaustive $(ARGS)
 
 stalls: $(READY)  ## the changed test files, five times with a stalling event loop: make stalls BASE=HEAD~3
 	BASE=$(BASE) sh .ci/stalls $(BIN)/python $(TESTS)

@@ -45,12 +45,11 @@ settings.load_profile("meshnode")
 os.environ["MESHNODE_CONFIG_FILE"] = ""
 
 # Hide the developer's saved mesh and cluster, and the nodes of other pytest workers, which `connect()` would join.
-# MESHNODE_MESH_DIR would do that too, but nodes of earlier releases reject it.
 _state_dir = tempfile.TemporaryDirectory(prefix="mn-", ignore_cleanup_errors=True)
 os.environ["XDG_STATE_HOME"] = _state_dir.name
 os.environ.pop("MESHNODE_MESH_DIR", None)
 os.environ.pop("MESHNODE_SEEDS", None)
-# Earlier releases register their nodes here.
+# Records are also read from here.
 os.environ["XDG_RUNTIME_DIR"] = _state_dir.name
 
 # Put stored runs and the socket directories of killed nodes in a temporary directory that is removed at exit. pytest's
@@ -75,7 +74,9 @@ if signal.getsignal(signal.SIGINT) == signal.SIG_IGN:
 forked_workers.install()
 
 #: The folders whose nodes fork their workers from a server, to save the imports. Others start new interpreters.
-FORKING = ("tests/meshnode/", "tests/examples/", "tests/docs/", "tests/compatibility/")
+FORKING = ("tests/meshnode/", "tests/examples/", "tests/docs/", "tests/compatibility/", "tests/acceptance/")
+#: The folders of long scenarios, all of which count as slow.
+SCENARIOS = ("tests/acceptance/", "tests/netns/")
 #: The folders whose tests start nodes as processes.
 MULTI_PROCESS = {"e2e", "netns", "faults", "browser"}
 #: These tests share nodes that take seconds to import DSPy, so they run on one xdist worker.
@@ -188,7 +189,10 @@ def _defer_cases(items: list[pytest.Item]) -> None:
 @pytest.hookimpl(tryfirst=True)  # before `-m` selects
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     _defer_cases(items)
-    for item in items:  # a generous timeout; each wait also has its own deadline
+    for item in items:
+        if item.nodeid.startswith(SCENARIOS):
+            item.add_marker(pytest.mark.slow)
+        # A generous timeout; each wait also has its own deadline.
         if MULTI_PROCESS & set(item.path.parts) and item.get_closest_marker("timeout") is None:
             item.add_marker(pytest.mark.timeout(600))
     if "PYTEST_XDIST_WORKER" not in os.environ:
@@ -219,7 +223,7 @@ def _isolated(request: pytest.FixtureRequest) -> Iterator[None]:
     """
     random.seed(request.node.nodeid)
     chance.seed(f"mesh {request.node.nodeid}")
-    os.environ.pop("MESHNODE_TLS_CA_FILE", None)  # `--tls-ca` exports it, and nodes of earlier releases reject it
+    os.environ.pop("MESHNODE_TLS_CA_FILE", None)  # `--tls-ca` exports it
     import_path = list(sys.path)  # loading an app adds its directory
     caplog = request.getfixturevalue("caplog") if MULTI_PROCESS & set(request.path.parts) else None
     yield

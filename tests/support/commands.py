@@ -240,6 +240,8 @@ def _set_up_child(request: dict[str, Any], out: int, err: int) -> None:
     os.chdir(request["cwd"])
     os.environ.clear()
     os.environ.update(request["env"])
+    if request["namespace"] is not None:  # a forked worker would be in its server's network
+        os.environ.pop(forked_workers.VARIABLE, None)
     tempfile.tempdir = None
     sys.path[0] = request["cwd"]
     sys.argv = ["meshnode", *request["arguments"]]

@@ -1,4 +1,7 @@
-"""Every workload meets every fault, all on one mesh. The tests share it, so each also checks the earlier runs again."""
+"""Every workload meets every fault, all on one mesh. The tests share it, so each also checks the earlier runs again.
+
+In `make acceptance`, each fault meets a third of the workloads. `make exhaustive` has the full cross.
+"""
 
 import copy
 import json
@@ -29,10 +32,19 @@ def world():
         yield world
 
 
-def start_all(world, budget_cents):
-    """Submit every workload, and return the runs once each has stored some responses and waits for more."""
+def with_workloads(third):
+    """Run a test with one third of the workloads, numbered from 0, and as an exhaustive variant with all of them."""
+    parts = [
+        pytest.param(slice(third, None, 3), id="a third"),
+        pytest.param(slice(None), id="all", marks=pytest.mark.exhaustive),
+    ]
+    return pytest.mark.parametrize("part", parts)
+
+
+def start_all(world, part, budget_cents):
+    """Submit a part of the workloads, and return the runs once each has stored some responses and waits for more."""
     runs = []
-    for workload, node in zip(world.workloads, cycle(world.cluster.names)):
+    for workload, node in zip(world.workloads[part], cycle(world.cluster.names)):
         world.vendor.hold_after[world.next_name(workload)] = RESPONSES_BEFORE_FAULT
         runs.append(world.submit(node, workload, budget_cents))
     assert all(run.id for run in runs)
@@ -59,8 +71,9 @@ def test_a_new_kind_joins_the_matrix(world):
     assert {"evaluation", "map", "optimization", "selection", "job", "sweep"} <= {one.kind for one in world.workloads}
 
 
-def test_cancel(world):
-    runs = start_all(world, AMPLE_CENTS)
+@with_workloads(third=0)
+def test_cancel(world, part):
+    runs = start_all(world, part, AMPLE_CENTS)
     with ThreadPoolExecutor(len(runs)) as pool:
         assert all(
             pool.map(lambda node, run: world.control(node, run, "cancel"), cycle(world.cluster.names[::-1]), runs)
@@ -70,8 +83,9 @@ def test_cancel(world):
     assert statuses_of(world, runs) == {run.name: {"cancelled"} for run in runs}
 
 
-def test_used_up_budget(world):
-    runs = [world.submit(node, one, 10) for one, node in zip(world.workloads, cycle(world.cluster.names))]
+@with_workloads(third=1)
+def test_used_up_budget(world, part):
+    runs = [world.submit(node, one, 10) for one, node in zip(world.workloads[part], cycle(world.cluster.names))]
     assert statuses_of(world, runs) == {run.name: {"paused"} for run in runs}
     assert all(world.control(node, run, "resume", AMPLE_CENTS) for run, node in zip(runs, cycle(world.cluster.names)))
     finish(world)
@@ -83,14 +97,15 @@ def test_used_up_budget(world):
 
 @pytest.mark.exhaustive
 def test_one_node_restarts(world):
-    start_all(world, AMPLE_CENTS)
+    start_all(world, slice(None), AMPLE_CENTS)
     with world.fault("kill", leader := world.cluster.leader()):
         world.cluster.restart(leader)
     finish(world)
 
 
-def test_all_nodes_restart(world):
-    start_all(world, AMPLE_CENTS)
+@with_workloads(third=2)
+def test_all_nodes_restart(world, part):
+    start_all(world, part, AMPLE_CENTS)
     world.restart_all()
     finish(world)
 
@@ -106,8 +121,10 @@ def test_nodes_freeze_after_a_last_request_and_are_killed(world):
     finish(world)
 
 
-def test_one_host_is_absent(world):
-    runs, (present, _, absent) = start_all(world, None), world.cluster.names
+@with_workloads(third=0)
+def test_one_host_is_absent(world, part):
+    runs = start_all(world, part, None)
+    present, _, absent = world.cluster.names
     with world.fault("kill", absent):
         world.cluster.kill(absent)
     world.vendor.hold_after.clear()
