@@ -9,7 +9,6 @@ faults", JACM 1986).
 from __future__ import annotations
 
 import hashlib
-import math
 from collections.abc import Iterable, Mapping, Sequence
 
 import msgspec
@@ -60,15 +59,6 @@ class Reveal(msgspec.Struct, array_like=True, frozen=True):
         return msgspec.msgpack.encode(
             [the_round.digest, self.node_id, self.candidates_digest, list(self.scores), self.salt]
         )
-
-
-def to_fixed(score: float) -> int:
-    """Convert a metric value to fixed point, clamping it to [0, 1]. NaN becomes 0."""
-    if not score > 0:
-        return 0
-    if score >= 1:
-        return SCALE
-    return math.floor(score * SCALE + 0.5)
 
 
 def reveal_error(

@@ -30,8 +30,8 @@ linux_only = pytest.mark.skipif(sys.platform != "linux", reason="reads Linux's T
 
 
 @contextmanager
-def earlier_release(address, target, *, heartbeat_ms):
-    """A connection as releases up to 0.5.0 open it."""
+def plain_dealer(address, target, *, heartbeat_ms):
+    """A connection of another program, which may send ZeroMQ's own heartbeats but none of ours."""
     with zmq.asyncio.Context() as context, context.socket(zmq.DEALER) as peer:
         peer.linger, peer.heartbeat_ivl, peer.heartbeat_timeout, peer.reconnect_ivl = 0, heartbeat_ms, 60_000, -1
         peer.routing_id = msgspec.msgpack.encode([VERSION, "old", target, b"nonce"])
@@ -70,7 +70,7 @@ async def stalled():
 @pytest.mark.parametrize("how", ["blocked", "suspended"])
 @pytest.mark.parametrize("heartbeat_ms", [0, 1], ids=["no-pings", "pings"])
 async def test_a_stalled_process_survives_a_reset_behind_many_packets(zeromq, stalled, how, heartbeat_ms):
-    with earlier_release(stalled.addresses["real_time"], "stalled", heartbeat_ms=heartbeat_ms) as peer:
+    with plain_dealer(stalled.addresses["real_time"], "stalled", heartbeat_ms=heartbeat_ms) as peer:
         await peer.send(EMPTY)
         descriptor = (await peer.recv(copy=False)).get(zmq.SRCFD)
         with socket.fromfd(descriptor, socket.AF_INET, socket.SOCK_STREAM) as connection:
@@ -131,25 +131,10 @@ async def test_heartbeats_cross_a_quiet_link_but_do_not_keep_it_open(zeromq):
     assert a["inference"].statistics()["dropped"] == b["inference"].statistics()["dropped"] == {}
 
 
-@linux_only
-async def test_an_earlier_release_gets_no_heartbeats_and_is_dropped_only_when_silent(zeromq):
-    b = await zeromq.open("b", timing=QUICK)
-    async with TcpRelay(b.addresses["inference"]) as relay:
-        with earlier_release(relay.address, "b", heartbeat_ms=20) as peer:
-            await peer.send(EMPTY)
-            assert msgspec.msgpack.decode(await peer.recv())[0] == VERSION
-            path = b["inference"].peers.get("old").path
-            await until(lambda: path.silent_intervals > MAX_SILENT_INTERVALS + 2)
-            assert b["inference"].is_linked("old")
-            assert not await peer.poll(0)
-            relay.delay_s = 600
-            await until(lambda: not b["inference"].is_linked("old"))
-
-
 async def test_all_packets_of_a_closed_connection_are_read_before_its_loss_is_reported(zeromq):
     counts = []
     b = await zeromq.open("b", left=lambda _: counts.append(b["telemetry"].statistics()["packets_received"]))
-    with earlier_release(b.addresses["telemetry"], "b", heartbeat_ms=0) as peer:
+    with plain_dealer(b.addresses["telemetry"], "b", heartbeat_ms=0) as peer:
         await peer.send(EMPTY)
         await peer.recv()
         peer.linger = 20_000

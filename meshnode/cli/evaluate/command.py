@@ -246,10 +246,10 @@ def request_options(
     mode = _distributed(distributed)
     if flags["retry_failed"] and resume is None:
         raise click.BadParameter("needs the run whose rows failed: add --resume RUN", param_hint="--retry-failed")
-    # Nodes of earlier releases reject unknown options, so defaults are left out, and `budget_usd` is sent as its alias.
+    # Defaults are left out, because a detached run stores only the options that were given.
     defaults = asdict(EvaluationRequest()) | {"task_timeout_s": None}
     shared = {"distributed": mode, "cache": cache is not False, **flags}
-    options = {"metric": metric, "run": resume, "budget": budget}
+    options = {"metric": metric, "run": resume, "budget_usd": budget}
     options |= {name: value for name, value in shared.items() if value != defaults.get(name)}
     given: dict[str, Any] = {name: value for name, value in options.items() if value is not None}
     if state is not None:

@@ -38,7 +38,6 @@ from meshnode.jobs.named_paths import withheld_reason
 from meshnode.node import Node
 from meshnode.optimization.demos.request import KIND as SELECTION
 from meshnode.optimization.history import KIND as OPTIMIZATION
-from meshnode.optimization.request import with_max_trials
 from meshnode.optimization.results import OptimizationProgress, OptimizationResult
 from meshnode.programs.app import load_app
 from meshnode.recovery import Reason
@@ -164,8 +163,6 @@ class InProcessProgramClient(ProgramClient):
         else:
             kind = EVALUATION
         options = {**(search or selection or {}), **options}
-        if kind == OPTIMIZATION:
-            options = with_max_trials(options)
 
         async def submit(node: Node) -> dict[str, Any]:
             hosts = [one for one in node.members() if one.state == "alive"]

@@ -97,7 +97,6 @@ class EvalRowWriter:
         self.count += 1
         example = next(self._examples, None) if self._examples is not None else row.pop("example", None)
         if self._spool is not None:
-            # Keep the `--json` fields the same as in earlier releases.
             self._spool.write(
                 json.dumps({name: one for name, one in row.items() if name not in _EXECUTION_FIELDS}) + "\n"
             )
@@ -132,7 +131,7 @@ class EvalRowWriter:
 
     def _write(self, file: OutputFile, row: dict[str, Any], example: Mapping[str, Any] | None) -> None:
         if self._out is not None and self._out.suffix == ".csv":
-            details = {name: row[name] for name in _EXECUTION_FIELDS if name in row}  # older nodes omit both fields
+            details = {name: row[name] for name in _EXECUTION_FIELDS}
             file.write(self._lines.line(replace(parse_row(row, example), **details)))
         else:
             file.write(to_json({"example": None if example is None else plain(example), **row}).decode() + "\n")

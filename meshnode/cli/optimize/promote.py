@@ -84,7 +84,7 @@ def _from_file(source: str, force: bool) -> dict[str, Any]:
         raise InvalidInput(f"{source}: pickled programs are never loaded; save the state with save('state.json')")
     state = read_state(path, "the state file", InvalidInput)
     if isinstance(metadata := state.get("metadata"), dict) and isinstance(about := metadata.get(SELECTION), dict):
-        _check_tested(about, force=True)  # earlier releases promote any selection's file
+        _check_tested(about, force=True)  # a selection's file only warns
     if {"score", "trials", "state", "held_out"} <= state.keys():  # the output of `optimize --json`
         _check_tested(state, force)
         state = state["state"]

@@ -93,7 +93,7 @@ def report_selection(found: dict[str, Any], out: Path | None, *, as_json: bool) 
     if found["proof"] is None:
         from meshnode.optimization.demos.result import NOT_AGREED
 
-        print_warning(NOT_AGREED.format(found["reason"]))  # an earlier release does not list it
+        print_warning(NOT_AGREED.format(found["reason"]))  # a result that an earlier release stored does not list it
         if out is not None:
             print_status(f"{out} has the demos but no proof")
     if out is not None and found.get("dspy_state"):

@@ -1,6 +1,6 @@
 """Shows a running optimization: its best score against the dollars spent, its candidates, and its instruction diff.
 
-Progress is an `OptimizationProgress` as JSON. A node of an earlier release reports no trials.
+Progress is an `OptimizationProgress` as JSON.
 """
 
 from __future__ import annotations

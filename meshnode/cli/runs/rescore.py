@@ -57,7 +57,7 @@ def rescore(
 
     # --node and --seed say where the run is stored, also with an app.
     client = HttpProgramClient(node) if node.app is None else program_client(replace(node, node=None, seeds=()))
-    options = {"metric": list(metrics), "predictions": True, "budget": budget}
+    options = {"metric": list(metrics), "predictions": True, "budget_usd": budget}
 
     def score_in_workers(inputs: Iterable[Mapping[str, Any]], on_row: Callable[[Row], None]) -> Spent | None:
         def take(fields: dict[str, Any]) -> None:

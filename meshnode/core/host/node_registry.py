@@ -103,9 +103,7 @@ def running() -> list[LocalNode]:
         if record is None or not {"pid", "started"} <= record.keys():
             continue
         if not is_running_here(record):
-            # Earlier releases named no host, and other hosts may share the home directory.
-            is_own = is_from_this_host(record) if "host" in record else not path.is_relative_to(os.path.expanduser("~"))
-            if path in entries and is_own:
+            if path in entries and is_from_this_host(record):  # other hosts may share the home directory
                 with contextlib.suppress(OSError):  # the directory may be read-only
                     path.unlink()
         elif record.get("http"):

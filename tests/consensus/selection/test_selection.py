@@ -20,7 +20,7 @@ from consensus.selection.candidates import (
     trace_error,
 )
 from consensus.selection.choice import Weights, choose, result_digest, select
-from consensus.selection.scores import SCALE, Commitment, Reveal, qualities, reveal_error, to_fixed, trimmed_median
+from consensus.selection.scores import SCALE, Commitment, Reveal, qualities, reveal_error, trimmed_median
 from consensus.selection.similarity import cosine, jaccard, similarity, tokens_of
 from tests.consensus.bft.ring import make_round, sign_with, verify
 
@@ -158,14 +158,6 @@ def test_invalid_reveal_reports_the_reason(reveal: Reveal, promised: Commitment 
 
 def test_a_commitment_hides_equal_scores_of_two_validators() -> None:
     assert vector("v0", (1, 2)).commitment_hash(ROUND) != vector("v1", (1, 2)).commitment_hash(ROUND)
-
-
-@pytest.mark.parametrize(
-    ("given_score", "fixed"),
-    [(0.5, 500_000), (-1, 0), (2, SCALE), (float("nan"), 0), (float("inf"), SCALE), (1e-9, 0), (True, SCALE)],
-)
-def test_a_metrics_value_becomes_fixed_point(given_score: float, fixed: int) -> None:
-    assert to_fixed(given_score) == fixed
 
 
 @given(

@@ -9,7 +9,7 @@ import pytest
 from meshnode.cli.connection.mesh_connection import MeshConnection
 from meshnode.cli.jobs import output
 from meshnode.cli.jobs.exec import _report
-from meshnode.jobs.attempt import ReplayReport
+from meshnode.jobs.attempt import JobTotals, ReplayReport
 
 
 @pytest.mark.parametrize(
@@ -41,5 +41,6 @@ def test_reuse_is_advised_only_for_a_job_with_responses(monkeypatch, capsys, cou
 @pytest.mark.parametrize("saved", [None, {}])
 def test_out_reports_that_there_is_nothing_to_save(capsys, saved):
     result = {"run": "r1", "status": "done", "exit_code": 0, "host": "a", "seconds": 1, "attempts": 1, "spent_usd": 0}
-    output.finish_job(result | {"files": [], "replay": msgspec.to_builtins(ReplayReport())}, saved, "", as_json=False)
+    result |= msgspec.to_builtins({"files": [], "replay": ReplayReport(), "totals": JobTotals()})
+    output.finish_job(result, saved, "", as_json=False)
     assert ("`meshnode logs r1`" in capsys.readouterr().err) == (saved is not None)

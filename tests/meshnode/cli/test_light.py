@@ -34,7 +34,6 @@ async def test_importing_meshnode_loads_only_the_public_api(meshnode: CommandLin
     loaded = await loaded_by(meshnode, "-c", "import meshnode")
     assert {name for name in loaded if name.startswith(("meshnode", "channels", "consensus"))} == {
         "meshnode",
-        "meshnode._moved",
         "meshnode._package_names",
         "consensus",
         "meshnode.core",

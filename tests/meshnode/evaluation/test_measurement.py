@@ -13,11 +13,9 @@ import pytest
 import meshnode
 import meshnode.runs
 from meshnode.errors import BudgetUsedUp, InvalidInput, UnknownMethod, Unreachable
-from meshnode.evaluation.coordinator import evaluate
 from meshnode.evaluation.metrics.results import measure
 from meshnode.runs.rescoring import score_here
 from meshnode.storage import default_url, open_runs
-from tests.meshnode.evaluation.mesh import as_mesh, double, examples, mesh_of
 from tests.meshnode.nodes import Nodes
 from tests.support.waiting import until
 
@@ -218,10 +216,3 @@ async def test_invalid_options_leave_no_run(node, options):
     with pytest.raises(InvalidInput):
         await node.evaluate("qa", EXAMPLES, **options)
     assert meshnode.runs.newest() == []
-
-
-async def test_nodes_that_would_ignore_an_option_get_no_work(monkeypatch):
-    monkeypatch.setattr("tests.meshnode.evaluation.mesh.TRAITS", {})  # the first release
-    mesh, _ = mesh_of(2, double)
-    with pytest.raises(InvalidInput, match="need a newer meshnode; upgrade n0, n1"):
-        await evaluate(as_mesh(mesh), "qa", examples(5), cache=False, distributed=True)

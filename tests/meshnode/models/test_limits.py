@@ -21,6 +21,7 @@ from meshnode.models.limits.remove_limit import end
 from meshnode.models.limits.service import GetQuotaWaiters, LimitService, clock
 from meshnode.models.limits.spend_checkpoint import SpendCheckpoint
 from meshnode.models.limits.spend_records import GetSpend, SpendRecords, SpendTotal
+from meshnode.models.limits.spend_replication import spend_report
 from meshnode.models.request_types import Call, Origin, Usage
 from meshnode.node import Node
 from meshnode.programs.app import load_app
@@ -291,19 +292,17 @@ async def test_budget_is_kept_while_its_configuring_node_is_down() -> None:
         assert await end(node.mesh, "model gpt") == Rules(money=5 * NANO)
 
 
-async def test_limited_model_is_rejected_until_all_nodes_support_limits(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setitem(SINCE, Limit, NEWEST + 1)  # simulate a node from an older release
+async def test_a_model_is_rejected_while_its_limit_cannot_be_committed(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(SINCE, Limit, NEWEST + 1)
     async with (
         Stub(completion("hello")) as stub,
         mesh({"gpt": {"base": stub.base, "requests_per_minute": 12}}) as (node,),
     ):
         response = await asyncio.wait_for(node.models.ask(call()), 20)
         assert response.status == 402
-        with pytest.raises(
-            RemoteError, match="cannot commit the limit of gpt: limits are available once all nodes are"
-        ):
+        with pytest.raises(RemoteError, match="cannot commit the limit of gpt: "):
             await node.models.chat("gpt", "hi")
-        with pytest.raises(InvalidInput, match="see `meshnode members --releases`"):
+        with pytest.raises(InvalidInput, match="upgrade all nodes"):
             await node.models.limits.set("model gpt", Rules(requests=1))
         assert not stub.asked
 
@@ -413,7 +412,7 @@ async def test_spending_survives_restarts(tmp_path: Path) -> None:
         for runs in (1, 2):
             async with mesh(models, data_dir=tmp_path) as (node,):
                 await node.models.ask(call(program="qa"))
-                (found,) = await node.mesh.request(node.node_id, GetSpend("program", time.time() - 60))
+                (found,) = await spend_report(node.mesh, GetSpend("program", time.time() - 60), 10)
                 assert (found.name, found.calls, found.prompt, found.completion) == ("qa", runs, 9 * runs, 2 * runs)
                 assert found.money == 13_000 * runs
 

@@ -12,9 +12,7 @@ async def test_peers_see_a_thousand_programs_and_each_change(tmp_path):
     names = [f"classify_ticket_{number}" for number in range(1000)]
     async with CoreNode(Config(name="a", port=0, key_file=key_file, tags={"gpu": "yes"})) as host:
         membership = components_of(host).membership
-        membership.set_programs(names[-10:])
         membership.set_programs(names)
-        assert set(names[-10:]) < set(membership.record(host.node_id).programs)  # all that an older release sees
         async with CoreNode(Config(name="b", port=0, key_file=key_file, seeds=[host.ready["gossip"]])) as peer:
             for seen in (host.members()[0], peer.members()[0]):
                 assert (seen.programs, seen.tags, seen.protocol_level) == (set(names), {"gpu": "yes"}, PROTOCOL_LEVEL)

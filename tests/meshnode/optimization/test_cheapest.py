@@ -7,15 +7,12 @@ import re
 import pytest
 
 import meshnode
-from meshnode.cluster.membership.release_info import ReleaseInfo
 from meshnode.errors import InvalidInput, UnknownMethod
 from meshnode.evaluation.pinning import Pins
-from meshnode.node.core import listeners
 from meshnode.optimization.estimate import estimate_optimization
 from meshnode.optimization.request import optimization_request
 from tests.meshnode.models.stub import Stub, completion
 from tests.meshnode.nodes import Nodes
-from tests.support.waiting import until
 
 DATA = [{"text": f"ticket {n} on topic{n % 4}", "answer": f"team{n % 4}"} for n in range(64)]
 SEARCH = {"models": ["small", "big"], "max_demos": 4, "max_trials": 6}
@@ -162,10 +159,3 @@ async def test_what_cannot_work_is_refused_before_it_spends(nodes, stub, monkeyp
     with pytest.raises(UnknownMethod, match="no model 'smal'; did you mean"):
         await nodes["a"].optimize("route", DATA, models=["big", "smal"])
     assert not stub.asked
-
-    # A model is not promoted while a node would ignore it.
-    monkeypatch.setattr(listeners, "ReleaseInfo", lambda **about: ReleaseInfo(format=about["format"]))
-    await nodes.start("old", voter="never")
-    await until(lambda: len(nodes["a"].members()) == 2)
-    with pytest.raises(InvalidInput, match="earlier releases ignore; upgrade old"):
-        await nodes["a"].programs.promote("route", {"mesh_model": "small"})

@@ -17,8 +17,8 @@ from meshnode.optimization.results import OptimizationResult
 from meshnode.optimization.search_space import Range, domains
 from meshnode.optimization.strategies import RandomSearch
 from meshnode.optimization.trial_runner import RunRateLimiter
-from meshnode.programs.state_validation import TAKES_NONE
 from meshnode.programs.tasks.result import TaskError
+from meshnode.recovery import Reason
 from meshnode.storage import open_runs
 from tests.meshnode.evaluation.mesh import as_mesh
 from tests.meshnode.optimization.nearest import Program, examples, mesh_with
@@ -103,7 +103,7 @@ async def test_stateless_program_is_refused_before_it_runs() -> None:
     class Stateless(Program):
         async def answer(self, task: RunTask) -> TaskReply:
             if b"demos" in (task.state or b""):
-                raise AppError(f"program 'qa': {TAKES_NONE}: give it load_state(state: dict)")
+                raise AppError("program 'qa': give it load_state(state: dict)", reason=Reason.TAKES_NO_STATE)
             return await super().answer(task)
 
     with pytest.raises(InvalidInput, match=r"'qa' takes no state.*give it an argument `state`"):

@@ -84,17 +84,15 @@ async def test_a_name_passes_to_its_waiters_in_order(world, leader, follower, en
     assert order == [node.name for node in waiters]
 
 
-@pytest.mark.parametrize(("state_format", "within_s"), [(formats.FENCING, 0.1), (formats.SUCCESSION, 3.5)])
 @scenario
-async def test_a_dead_waiter_delays_the_next_by_its_ttl_at_most(world, leader, follower, state_format, within_s):
-    leader.state._replica.supported_format = lambda: state_format
+async def test_a_dead_waiter_delays_the_next_by_its_ttl_at_most(world, leader, follower):
     async with hold(leader) as first:
         dead = asyncio.create_task(hold(follower, ttl_s=3).acquire())
         await asyncio.sleep(1)
         waiter = asyncio.create_task(hold(leader).acquire())
         await asyncio.sleep(1)
         world.nodes.cut.add(follower.name)
-    assert (await asyncio.wait_for(waiter, within_s)).token > first.token
+    assert (await asyncio.wait_for(waiter, 3.5)).token > first.token
     dead.cancel()
 
 
@@ -200,14 +198,13 @@ async def test_mistakes_are_reported_instead_of_waited_out(world, leader, follow
 
 
 @scenario
-async def test_other_removals_neither_end_a_session_nor_need_the_newest_format(world, leader, follower):
+async def test_other_removals_do_not_end_a_session(world, leader, follower):
     session = await holding(follower, 30)
     await session.variables.unregister("holder")
     await leader.variables.unregister("cursor")
     await session.variables.register("holder", int, 0)
     await asyncio.sleep(1)
     assert session.alive
-    assert leader.state.machine.format == formats.FENCING
 
 
 @scenario

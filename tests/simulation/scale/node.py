@@ -127,7 +127,7 @@ class Node:
 
     def _membership(self, mesh_id: str | None) -> Membership:
         started, key = time.time_ns() // 1000, bytes(32)
-        info = ReleaseInfo(meshnode.__version__, NEWEST, slots=SLOTS, voter="auto", diskless=True, live_values=True)
+        info = ReleaseInfo(meshnode.__version__, NEWEST, slots=SLOTS, voter="auto", diskless=True)
         record = Record(
             self.node_id,
             f"node-{self.number}",

@@ -56,7 +56,7 @@ async def test_a_node_that_cannot_take_part_leaves_the_key_unchanged(nodes: Node
     server, box, laptop, _ = await start_mesh(nodes)
     old = stored_keys(server)
     responder = box.dispatch._responders.pop(RotationStep.command)
-    with pytest.raises(MeshError, match=r"failed on box \(it runs an earlier release\), so the key is unchanged"):
+    with pytest.raises(MeshError, match=r"failed on box \(.+\), so the key is unchanged"):
         await rotate_key(server.mesh)
     assert stored_keys(server) == stored_keys(laptop) == old
 

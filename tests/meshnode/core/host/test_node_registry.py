@@ -14,6 +14,7 @@ import pytest
 from meshnode.core.host import node_registry
 from meshnode.core.host.build import installed_build
 from meshnode.core.host.node_registry import LocalNode, find, find_any, node_token, process_start, registered, running
+from meshnode.core.host.process_records import origin
 from meshnode.errors import ConfigError, MeshError
 
 
@@ -109,7 +110,7 @@ def test_a_directory_of_someone_else_is_refused(runtime: Path, monkeypatch: pyte
 def test_files_of_ended_processes_are_removed(runtime: Path, ended: int) -> None:
     path = runtime / "nodes" / "old.json"
     running()
-    path.write_text(json.dumps({**ready(pid=ended), "token": "t", "started": "1"}))
+    path.write_text(json.dumps({**ready(pid=ended), "token": "t", "started": "1", **origin()}))
     assert running() == []
     assert not path.exists()
 
@@ -117,7 +118,7 @@ def test_files_of_ended_processes_are_removed(runtime: Path, ended: int) -> None
 def test_a_reused_pid_is_not_mistaken_for_the_node(runtime: Path) -> None:
     path = runtime / "nodes" / "old.json"
     running()
-    path.write_text(json.dumps({**ready(), "token": "t", "started": "1"}))
+    path.write_text(json.dumps({**ready(), "token": "t", "started": "1", **origin()}))
     assert running() == []
     assert not path.exists()
 

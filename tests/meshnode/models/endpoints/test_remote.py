@@ -1,4 +1,4 @@
-"""Requests to remote endpoints: timeouts, older peers, and node names in errors."""
+"""Requests to remote endpoints: timeouts, and node names in errors."""
 
 from __future__ import annotations
 
@@ -59,14 +59,12 @@ async def test_error_names_the_dead_node(stream: bool, parts: tuple[ResponsePart
     assert str(raised.value) == told
 
 
-async def test_advertisement_determines_the_timeout_and_supported_routes() -> None:
+async def test_advertisement_determines_the_timeout() -> None:
     mesh = AsyncMock(**{"request.return_value": ResponsePart(b"{}", 200)})
     peers = RemoteEndpoints(mesh, dict)
-    peers.merge(NODE, [Offer("old", 1), Offer("slow", 1, upstream=b"x", timeout_s=3600)])
+    peers.merge(NODE, [Offer("slow", 1, upstream=b"x", timeout_s=3600)])
     await peers.of("slow")[NODE].answer(Call("slow", "rerank", b"{}"))
     assert mesh.request.call_args.kwargs["timeout_s"] > 3600
-    with pytest.raises(MeshError, match="lacks /v1/rerank"):
-        await peers.of("old")[NODE].answer(Call("old", "rerank", b"{}"))
 
 
 async def test_requests_beyond_the_window_queue_fairly_on_this_node(monkeypatch: pytest.MonkeyPatch) -> None:

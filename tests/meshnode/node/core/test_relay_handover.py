@@ -72,7 +72,7 @@ async def test_calls_move_to_another_relay(site: Site, reachable: str) -> None:
     await site.finish_calls()
 
 
-@pytest.mark.parametrize("obstacle", ["no other relay", "an earlier release"])
+@pytest.mark.parametrize("obstacle", ["no other relay", "a peer that cannot move"])
 async def test_the_relay_waits_for_calls_that_cannot_move(
     site: Site, obstacle: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -82,10 +82,10 @@ async def test_the_relay_waits_for_calls_that_cannot_move(
     async def unknown() -> None:
         raise UnknownMethod("no such command")
 
-    def send_to_earlier_release(peer: str, message: Any, **options: Any) -> Any:
+    def reject_the_move(peer: str, message: Any, **options: Any) -> Any:
         return unknown() if isinstance(message, ExpireLink) else send(peer, message, **options)
 
-    monkeypatch.setattr(site.box.mesh, "request", send_to_earlier_release)
+    monkeypatch.setattr(site.box.mesh, "request", reject_the_move)
     stopping = asyncio.ensure_future(site.relay.stop())
     await asyncio.wait([stopping], timeout=2)
     assert not stopping.done()

@@ -43,7 +43,7 @@ def test_each_run_is_made_by_one_node_more_than_may_lie(nodes, tolerate, copies)
 
 
 @pytest.mark.sweep
-@pytest.mark.parametrize("fault", ["lies", "is out of range", "never responds", "is an earlier release", "fails"])
+@pytest.mark.parametrize("fault", ["lies", "is out of range", "never responds", "lacks the handler", "fails"])
 def test_one_faulty_scorer_in_four_changes_nothing(fault):
     world = World(4)
     faulty = world.meshes[1]
@@ -55,7 +55,7 @@ def test_one_faulty_scorer_in_four_changes_nothing(fault):
         found = await honest(request, caller)
         return {at: 1e9 * (score != 1) if fault == "lies" else float("nan") for at, score in found.items()}
 
-    if fault == "is an earlier release":
+    if fault == "lacks the handler":
         del faulty.handlers[ScoreRuns]
     elif fault == "fails":
         faulty.serve(RunTask, lambda *given: (down if world.phase == "commitments" else world.work)(*given))

@@ -135,7 +135,7 @@ async def test_response_must_match_the_request_and_peer() -> None:
     peer.answer(peer.asked[0], 9)  # a duplicate is ignored
 
 
-@pytest.mark.parametrize("how", ["an earlier release", "lost", "silent"])
+@pytest.mark.parametrize("how", ["answers 0", "lost", "silent"])
 async def test_peer_without_an_index_gets_a_cooldown(how: str) -> None:
     peer = Peer()
     request = peer.questions.request("leader")

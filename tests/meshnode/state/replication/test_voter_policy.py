@@ -21,7 +21,6 @@ KINDS: dict[str, dict[str, Any]] = {
     "always": {"voter": "always", "battery": True},
     "never": {"voter": "never"},
     "client": {"role": "client"},
-    "old": {"voter": None},
 }
 
 
@@ -147,13 +146,6 @@ def test_a_founder_that_may_not_vote_leads_until_another_node_can(kind: str) -> 
     assert decide("a", living="ab", **{kind: "ab"}) is None
     assert decide("a", living="ab", job="b", **{kind: "a"}) == ("a", "b")
     assert decide("a", "b", living="ab", level="b", job="b", **{kind: "a"}) == ("b", "")
-    assert decide("a", "b", living="ab", level="b", old="b", **{kind: "a"}) == ("b", "")
-
-
-def test_older_nodes_neither_displace_nor_are_displaced() -> None:
-    assert decide("abc", living="abc", old="bc") is None
-    assert decide("abc", living="abc", old="c", diskless="ab") is None
-    assert decide("a", "bc", living="abc", level="bc", old="bc", laptop="a") == ("abc", "")
 
 
 @given(

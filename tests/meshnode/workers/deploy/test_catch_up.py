@@ -82,12 +82,12 @@ async def test_a_host_misses_only_later_pushes_that_were_meant_for_it(tmp_path):
         await peer.ask(message)
         return [one.serial - now for one in AppStore(tmp_path / "peer").log.pushes if host.hosting.has_missed(one)]
 
-    assert await missed_after(DeployApp(files("before it joined"), push=Push(now - 1, {}))) == []
-    assert await missed_after(DeployApp(files("to all"), push=Push(now + 1, {}))) == [1]
-    assert await missed_after(DeployApp(files("to another site"), push=Push(now + 2, {"site": "y"}))) == [1]
-    assert await missed_after(DeployApp(files("to its site"), push=Push(now + 3, {"site": "x"}))) == [1, 3]
+    assert await missed_after(DeployApp(files("before it joined"), False, Push(now - 1, {}))) == []
+    assert await missed_after(DeployApp(files("to all"), False, Push(now + 1, {}))) == [1]
+    assert await missed_after(DeployApp(files("to another site"), False, Push(now + 2, {"site": "y"}))) == [1]
+    assert await missed_after(DeployApp(files("to its site"), False, Push(now + 3, {"site": "x"}))) == [1, 3]
     assert await missed_after(RollBackApp(Push(now + 4))) == [1]  # undone on the hosts that took it
-    await host.ask(DeployApp(files("to this host"), push=Push(now + 5)))
-    assert await missed_after(DeployApp(files("to the peer"), push=Push(now + 6))) == []
+    await host.ask(DeployApp(files("to this host"), False, Push(now + 5)))
+    assert await missed_after(DeployApp(files("to the peer"), False, Push(now + 6))) == []
     for one in (peer, host):
         await one.hosting.close()

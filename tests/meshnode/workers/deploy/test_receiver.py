@@ -1,13 +1,14 @@
 """Receiving pushes: preconditions, load failures and rollback."""
 
 import asyncio
+import time
 
 import pytest
 
 from meshnode import Config
 from meshnode.errors import AppError, ConfigError, InvalidInput, MeshError, Overloaded
 from meshnode.shipping.bundle import file_of
-from meshnode.workers.deploy.app_store import AppStore, FileChanges
+from meshnode.workers.deploy.app_store import AppStore, FileChanges, Push
 from meshnode.workers.deploy.receiver import DeployApp, GetDeployStatus, RollBackApp, open_app_store
 from tests.meshnode.workers.deploy.receiver_host import Host
 
@@ -19,8 +20,12 @@ async def host(tmp_path):
     await host.hosting.close()
 
 
+def push():
+    return Push(time.time_ns() // 1000)
+
+
 def app(text):
-    return DeployApp([file_of("app.py", text.encode())])
+    return DeployApp([file_of("app.py", text.encode())], False, push())
 
 
 @pytest.mark.parametrize(
@@ -50,7 +55,7 @@ async def test_pushes_are_disabled_by_default():
     assert open_app_store(Config()) is None
     host = Host(None)
     assert not (await host.ask(GetDeployStatus())).accepts
-    for message in (app("1"), RollBackApp()):
+    for message in (app("1"), RollBackApp(push())):
         with pytest.raises(InvalidInput, match="accepts no apps"):
             await host.ask(message)
     assert host.loaded == []
@@ -97,11 +102,11 @@ async def test_deployment_is_exclusive_and_survives_a_disconnect(host):
 
 async def test_second_rollback_undoes_the_first(host):
     with pytest.raises(InvalidInput, match="no earlier app"):
-        await host.ask(RollBackApp())
+        await host.ask(RollBackApp(push()))
     await host.ask(app("1"))
     await host.ask(app("2"))
-    await host.ask(RollBackApp())
-    await host.ask(RollBackApp())
+    await host.ask(RollBackApp(push()))
+    await host.ask(RollBackApp(push()))
     assert host.loaded[2] == host.loaded[0]
     assert host.loaded[3] == host.loaded[1]
 
@@ -110,16 +115,16 @@ async def test_rollback_reports_changes_after_an_identical_push(host):
     await host.ask(app("1"))
     await host.ask(app("2"))
     assert (await host.ask(app("2"))).changes == FileChanges()
-    assert (await host.ask(RollBackApp())).changes == FileChanges(changed=["app.py"])
+    assert (await host.ask(RollBackApp(push()))).changes == FileChanges(changed=["app.py"])
     assert host.loaded[-1] == host.loaded[0]
 
 
 async def test_a_first_push_rolls_back_to_the_local_app_even_if_repeated(host, tmp_path):
     await host.ask(app("1"))
     await host.ask(app("1"))
-    assert (await host.ask(RollBackApp())).changes == FileChanges(removed=["app.py"])
+    assert (await host.ask(RollBackApp(push()))).changes == FileChanges(removed=["app.py"])
     assert host.loaded[-1] is AppStore(tmp_path / "apps").folder is None
-    await host.ask(RollBackApp())
+    await host.ask(RollBackApp(push()))
     assert (host.loaded[-1] / "app.py").read_text() == "1"
 
 
@@ -131,5 +136,5 @@ async def test_no_serving_worker_loads_an_app_that_does_not_build(host, tmp_path
     with pytest.raises(AppError, match="its builder raised"):
         await host.ask(app("1"))
     assert host.loaded == list((tmp_path / "apps").glob("0*")) == []
-    await host.ask(DeployApp(app("1").files, skip_build=True))
+    await host.ask(DeployApp(app("1").files, skip_build=True, push=push()))
     assert len(host.loaded) == 1
