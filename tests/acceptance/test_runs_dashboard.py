@@ -79,7 +79,7 @@ def test_run_is_watched_and_cancelled_from_another_node(model, cluster, page, co
     page.get_by_label("Token").fill("wrong")
     page.get_by_role("button", name="Cancel run").click()
     expect(page.get_by_role("dialog")).to_contain_text("Invalid token")
-    page.get_by_label("Token").fill(cluster.meshnode("page", "--token", "--node", "viewer").stdout.split()[-1])
+    page.get_by_label("Token").fill(cluster.meshnode("dashboard", "--token", "--node", "viewer").stdout.split()[-1])
     page.get_by_role("button", name="Cancel run").click()
     expect(panel).to_be_hidden()
     expect(page.get_by_role("row").filter(has_text="nightly")).to_contain_text("cancelled")

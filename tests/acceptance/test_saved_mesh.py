@@ -91,7 +91,7 @@ async def test_commands_inspect_and_change_the_saved_mesh(laptop: CommandLine) -
         "tools": "double",
         "programs": "where",
         "call machine": "server",
-        "call machine --to server": "server",
+        "call machine --on server": "server",
         "reload": "server has loaded",
         "models": "small",
         "ask small Hello --json": '"usage"',

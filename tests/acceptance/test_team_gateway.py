@@ -88,7 +88,7 @@ def test_browser_signs_in_over_tls(mesh: Cluster) -> None:
     from playwright.sync_api import expect, sync_playwright
 
     expect.set_options(timeout=PATIENCE_MS)
-    url, token = mesh.meshnode("page", "--token").stdout.split()
+    url, token = mesh.meshnode("dashboard", "--token").stdout.split()
     assert url.startswith("https://")
     reader, caller = mesh.json("models", "key", "add", "alice", "--read"), mesh.json("models", "key", "add", "bob")
     with sync_playwright() as playwright:

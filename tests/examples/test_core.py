@@ -28,5 +28,5 @@ def test_three_core_nodes_use_all_channels_and_survive_a_kill_without_loading_an
         "  real_time: its last count is 4",
     ]
     packages = {name.split(".")[1] for name in modules.split() if name.startswith("meshnode.")}
-    assert packages == {"_moved", "_package_names", "cluster", "core", "errors", "mesh", "node", "recovery", "state"}
+    assert packages == {"_package_names", "cluster", "core", "errors", "mesh", "node", "recovery", "state"}
     assert "meshnode.node.controllers" not in modules

@@ -35,7 +35,7 @@ def test_roles_are_shown_and_restarted_with_the_token(
     page.fill("#restart-token", "a wrong one")
     page.keyboard.press("Enter")
     expect(page.locator("#restart-error")).to_have_text("Invalid token for this node.")
-    page.fill("#restart-token", cluster.meshnode("page", "--token").stdout.split()[-1])
+    page.fill("#restart-token", cluster.meshnode("dashboard", "--token").stdout.split()[-1])
     page.keyboard.press("Enter")
     expect(page.locator("#restart")).to_be_hidden()
     expect(cache.locator("td").nth(7)).to_have_text("1", timeout=PATIENCE_MS)

@@ -74,7 +74,7 @@ def test_a_hundred_nodes_are_drawn(mesh: Cluster, page: Page, complaints: list[s
 def test_a_variable_is_edited_with_the_token_only(mesh: Cluster, page: Page) -> None:
     from playwright.sync_api import expect
 
-    token = mesh.meshnode("page", "--token", "--node", "node-2").stdout.split()[-1]
+    token = mesh.meshnode("dashboard", "--token", "--node", "node-2").stdout.split()[-1]
     open_dashboard(page, mesh.nodes[1])
     page.get_by_role("button", name="Edit temperature").click()
     page.fill("#editor-value", "0.5")
@@ -95,7 +95,7 @@ def test_editing_a_string_preserves_line_endings(mesh: Cluster, page: Page) -> N
     texts = {"prompt": "You are a judge.\n\n1. Read.", "note": "one\r\ntwo"}
     for name, text in texts.items():
         mesh.meshnode("vars", "register", name, "str", text, "--node", "node-1")
-    token = mesh.meshnode("page", "--token", "--node", "node-1").stdout.split()[-1]
+    token = mesh.meshnode("dashboard", "--token", "--node", "node-1").stdout.split()[-1]
     open_dashboard(page, first)
 
     def edit(name: str, more: str) -> None:

@@ -31,7 +31,7 @@ def test_a_dict_is_shown_and_edited_as_json(cluster, page, complaints):
     expect(value_of(page, "routes")).to_have_text('{"b":1.0,"2":"<i>"}')
     page.get_by_role("button", name="Edit routes").click()
     page.fill("#editor-value", '{\n"b": [true]\n}')
-    page.fill("#editor-token", cluster.meshnode("page", "--token").stdout.split()[-1])
+    page.fill("#editor-token", cluster.meshnode("dashboard", "--token").stdout.split()[-1])
     page.get_by_role("button", name="Set for all nodes").click()
     expect(value_of(page, "routes")).to_have_text('{"b":[true]}', timeout=PATIENCE_MS)
     assert cluster.meshnode("vars", "get", "routes").stdout == '{"b": [true]}\n'
@@ -58,7 +58,7 @@ def test_variables_in_redis_are_shown_followed_and_edited(
 
         page.get_by_role("button", name="Edit temperature").click()
         page.fill("#editor-value", "0.5")
-        page.fill("#editor-token", cluster.meshnode("page", "--token").stdout.split()[-1])
+        page.fill("#editor-token", cluster.meshnode("dashboard", "--token").stdout.split()[-1])
         page.get_by_role("button", name="Set for all nodes").click()
         expect(value_of(page, "temperature")).to_have_text("0.5", timeout=PATIENCE_MS)
         assert variables.get("temperature", consistency="linearizable") == 0.5
