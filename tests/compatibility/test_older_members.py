@@ -5,9 +5,11 @@ from contextlib import closing
 
 import pytest
 
+from meshnode.core.host.saved_mesh import PROCESS_FILE
 from tests.compatibility.mixed_mesh import Mesh
 from tests.compatibility.releases import PREVIOUS, code_of
 from tests.e2e.conftest import get
+from tests.support.ports import free_base
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.slow
@@ -65,3 +67,27 @@ def test_one_that_enters_through_the_previous_release_is_refused_until_it_is_upg
     mesh.start("today", "old", new["gossip"], options=("--role", "client"))
     wait_until(lambda: state_of("old", new) == "alive", "the upgraded member")
     assert "releases" not in get(new["http"], "/health")["components"]
+
+
+def test_restart_keeps_a_node_running_while_its_peers_are_too_old(tmp_path):
+    with closing(Mesh(tmp_path)) as mesh:
+        mesh.code[OLDER] = code_of(OLDER)
+        mesh.variables["MESHNODE_MESH_DIR"] = str(tmp_path / "saved")
+        port = free_base()
+        try:
+            assert command(mesh, OLDER, f"up --name here --bind 127.0.0.1 --port {port}")[0] == 0
+            peer = mesh.start(OLDER, "old", f"127.0.0.1:{port}", options=("--mesh-key", "saved/mesh.key"))
+            wait_until(lambda: state_of("here", peer) == "alive", "the peers to meet")
+            before = (tmp_path / "saved" / PROCESS_FILE).read_text()
+            for line in ("restart", "up"):
+                code, output = command(mesh, "today", line)
+                assert code != 0
+                assert "old runs meshnode 0.8.0, which is too old to work beside this release" in output
+            assert (tmp_path / "saved" / PROCESS_FILE).read_text() == before
+            assert state_of("here", peer) == "alive"
+
+            mesh.stop("old")
+            code, output = command(mesh, "today", "restart")
+            assert code == 0, output
+        finally:
+            command(mesh, "today", "down")
