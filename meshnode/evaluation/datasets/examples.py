@@ -66,6 +66,8 @@ class DataFiles(Iterable[dict[str, Any]]):
                     raise InvalidInput(f"{path}, example {count}: {error}") from None
             if not count:
                 advice = "write one JSON object per line, or a table with rows below its header"
+                if self._encoding is not None:
+                    advice = f"check that its encoding is {self._encoding}, and {advice}"
                 raise InvalidInput(f"{path}: the file contains no examples; {advice}")
 
     @property

@@ -30,10 +30,8 @@ _PACKED: tuple[tuple[bytes, Any], ...] = (
 )
 _DAMAGED = (EOFError, zlib.error, lzma.LZMAError, gzip.BadGzipFile)
 
-_ENCODING_REMEDIES = (
-    'save it as UTF-8 (in Excel, "CSV UTF-8"), or give its encoding, such as cp1252 or utf-16-le, with --encoding or '
-    "encoding="
-)
+_SAVE_AS_UTF8 = 'save it as UTF-8 (in Excel, "CSV UTF-8")'
+_GIVE_ENCODING = "or, if all data files have the same encoding, give it (such as {}) with --encoding or encoding="
 
 _BY_PANDAS = "python -c \"import pandas; pandas.read_{0}('{{file}}').to_csv('{{stem}}.csv', index=False)\""
 _SAVE_AS_XLSX = "save it as {stem}.xlsx in a spreadsheet program"
@@ -126,6 +124,7 @@ class Text:
         self.name = source.name
         self.line = 1
         self._encoding = source.encoding(encoding)
+        self._is_marked = marked_encoding(source.head) is not None
         # Database exports may pad cells with NUL. Only the user can tell such a file from UTF-16.
         self._allows_nul = encoding is not None and codecs.lookup(encoding).name == "utf-8"
         self._file = io.TextIOWrapper(source.stream, self._encoding, errors=MARK_INVALID, newline=newline)
@@ -156,9 +155,15 @@ class Text:
     def _checked(self, piece: str) -> str:
         problem = decoding_problem(piece, self._encoding, first_line=self.line, allows_nul=self._allows_nul)
         if problem is not None:
-            raise InvalidInput(f"{self.name}, {problem}; {_ENCODING_REMEDIES}")
+            raise InvalidInput(f"{self.name}, {problem}; {self._remedies(piece)}")
         self.line += piece.count("\n")
         return piece
+
+    def _remedies(self, piece: str) -> str:
+        if self._is_marked and "\0" not in piece:  # the mark overrides the option
+            return _SAVE_AS_UTF8
+        examples = "utf-16-le, or utf-8 to keep NUL" if "\0" in piece else "cp1252 or cp932"
+        return f"{_SAVE_AS_UTF8}, {_GIVE_ENCODING.format(examples)}"
 
 
 @contextlib.contextmanager

@@ -22,7 +22,7 @@ LABELS = {
     "utf-16-be": "はい",
     "utf-32-le": "yes",
 }
-REMEDIES = r'save it as UTF-8 \(in Excel, "CSV UTF-8"\), or give its encoding, .* with --encoding or encoding=$'
+REMEDIES = r'save it as UTF-8 \(in Excel, "CSV UTF-8"\), or, if all data files .* with --encoding or encoding=$'
 FORMS = ["a.csv", "a.csv.gz", "a.jsonl", "a.json", "no_suffix"]
 
 
@@ -55,6 +55,20 @@ def test_another_encoding_is_read_only_if_it_is_given(tmp_path, name, encoding):
     assert list(read_examples(file, encoding=encoding)) == rows
 
 
+@pytest.mark.parametrize(
+    ("data", "given", "remedy"),
+    [
+        (b"\xef\xbb\xbfq,a\n\xe9,y\n", None, r'"CSV UTF-8"\)$'),  # the option cannot override a mark
+        (b"q,a\nx\0,y\n", None, "utf-8 to keep NUL"),
+        (b"q,a\nx,y\n", "utf-16-le", "check that its encoding is utf-16-le"),
+    ],
+)
+def test_an_error_names_a_remedy_that_works(tmp_path, data, given, remedy):
+    (tmp_path / "a.csv").write_bytes(data)
+    with pytest.raises(InvalidInput, match=remedy):
+        list(read_examples(tmp_path / "a.csv", encoding=given))
+
+
 @pytest.mark.parametrize("name", FORMS)
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-16-le", "utf-16-be", "utf-32-le", "utf-32-be"])
 @pytest.mark.parametrize("given", [None, "cp1252", "utf-16"])
@@ -82,7 +96,7 @@ def test_a_byte_order_mark_decides(tmp_path, name, encoding, given):
 )
 def test_the_error_names_the_first_invalid_line(tmp_path, data, given, problem):
     (tmp_path / "a.csv").write_bytes(data)
-    with pytest.raises(InvalidInput, match=rf"a\.csv, {problem}.*; {REMEDIES}"):
+    with pytest.raises(InvalidInput, match=rf"a\.csv, {problem}.*; save it as UTF-8"):
         list(read_examples(tmp_path / "a.csv", encoding=given))
 
 
