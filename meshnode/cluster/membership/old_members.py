@@ -24,10 +24,14 @@ class OldMembers:
         self.own_level = parse_release_info(me.tags.get(TAG, "")).protocol_level
         self.refused: dict[str, str] = {}
 
+    def is_too_old(self, protocol_level: int) -> bool:
+        """Return whether this level is from before the previous release."""
+        return protocol_level < self.own_level - 1
+
     def refusal(self, record: Record) -> str:
         """Return why a member is refused, with the remedy. Empty if it is welcome."""
         about = parse_release_info(record.tags.get(TAG, ""))
-        if about.protocol_level >= self.own_level - 1:
+        if not self.is_too_old(about.protocol_level):
             return ""
         return (
             f"{record.name} runs meshnode {about.release}, which is too old for this mesh; "

@@ -581,7 +581,7 @@ class Membership:
         if self._network is not None and (redirect := self._network.redirect(request)) is not None:
             return redirect
         refusal = self.old_members.refused.get(request.node_id)
-        if refusal and not request.protocol_level:  # with a level, it has been upgraded since
+        if refusal and self.old_members.is_too_old(request.protocol_level):  # otherwise it has been upgraded since
             return JoinRejection(request.nonce, self._swim.me.node_id, refusal, retry=False)
         mesh_id = self.mesh_id if self._joined else None
         if request.mesh_id not in ("", self.mesh_id) and self.on_other_mesh(request, mesh_id):

@@ -31,7 +31,7 @@ def state_of(name, seen_by):
 async def test_an_old_node_cannot_join_through_a_new_seed(nodes):
     new = await start_at(nodes, PROTOCOL_LEVEL, "new")
     with pytest.raises(meshnode.JoinError, match=REMEDY):
-        await start_at(nodes, TOO_OLD, "old", new, join_timeout_s=1)
+        await start_at(nodes, TOO_OLD, "old", new)
     assert state_of("old", seen_by=new) == "dead"
 
 
