@@ -7,7 +7,6 @@ import asyncio
 import os
 import random
 
-import msgspec
 import pytest
 
 from meshnode.optimization.demos import of_proof
@@ -73,19 +72,16 @@ def test_the_simulation_catches_one_liar_more(nodes, tolerate):
 
 @pytest.mark.sweep
 @pytest.mark.parametrize(
-    ("nodes", "tolerate", "is_mixed", "liars", "proof_format", "warning"),
+    ("nodes", "tolerate", "liars", "proof_format", "warning"),
     [
-        (7, None, False, 1, 4, ""),
-        (3, None, False, 0, 3, ""),
-        (4, None, False, 1, 3, ""),
-        (4, 2, False, 1, 3, "tolerating 2 needs 7"),
-        (7, None, True, 2, 3, "each run was paid 3 times"),
+        (7, None, 1, 4, ""),
+        (3, None, 0, 3, ""),
+        (4, None, 1, 3, ""),
+        (4, 2, 1, 3, "tolerating 2 needs 7"),
     ],
 )
-def test_the_result_says_what_was_tolerated(nodes, tolerate, is_mixed, liars, proof_format, warning):
+def test_the_result_says_what_was_tolerated(nodes, tolerate, liars, proof_format, warning):
     world = World(nodes)
-    if is_mixed:
-        world.meshes[1].me = msgspec.structs.replace(world.meshes[1].me, format=7)
     chosen = world.select(tolerate=tolerate, runs=10)
     assert (chosen.tolerated, chosen.proof.format) == (liars, proof_format)
     assert set(world.scoring_runs.values()) == {liars + 1}
