@@ -109,7 +109,7 @@ class Dispatch:
 
     def handle(self, incoming: Incoming) -> Reply:
         """Handle an incoming request or cast."""
-        if self._is_refused(incoming.peer, incoming.command):
+        if incoming.peer in self.refused_peers and not incoming.command.startswith(MEMBERSHIP_PREFIX):
             raise FaultError(redacted_fault(Unreachable(self.refused_peers[incoming.peer])))
         if self.admit is not None:  # before the lookup: a starting node has not registered every command yet
             try:
@@ -128,9 +128,6 @@ class Dispatch:
             raise
         except BaseException as error:
             raise self._fault(error) from error
-
-    def _is_refused(self, peer: str, command: str) -> bool:
-        return peer in self.refused_peers and not command.startswith(MEMBERSHIP_PREFIX)
 
     def on_left(self, callback: Callable[[str], None]) -> None:
         """Register a callback that receives the peer whenever a link breaks."""
@@ -163,7 +160,7 @@ class Dispatch:
         context: Mapping[str, str] | None = None,
     ) -> Awaitable[bytes]:
         """Send a request with an already encoded body. `context` is sent along with the trace context."""
-        if self._is_refused(peer, command):
+        if peer in self.refused_peers and not command.startswith(MEMBERSHIP_PREFIX):
             raise Unreachable(self.refused_peers[peer])
         channel, spans = self._channels.get(name) or self._channel(name), self.spans
         if spans is None:
