@@ -16,7 +16,8 @@ DATA = [{"text": text, "answer": text[::-1]} for text in ("abc", "=1+1", "bad\x0
 
 def row(index, score=1.0, error=None):
     failed = error and {"type": "ValueError", "message": error, "traceback": f"Traceback\n{error}"}
-    return {"index": index, "score": score, "prediction": {"answer": "=1+1"}, "error": failed}
+    execution = {"node": "a", "seconds": 0.1}
+    return {"index": index, "score": score, "prediction": {"answer": "=1+1"}, "error": failed, **execution}
 
 
 def test_rows_are_written_and_the_worst_are_tracked(tmp_path):

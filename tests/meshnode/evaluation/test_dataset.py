@@ -52,7 +52,7 @@ def test_endless_line_is_refused_before_it_fills_memory(tmp_path: Path) -> None:
     with file.open("ab") as more:
         more.truncate(4 * MAX_LINE_BYTES)  # a hole in the file: no disk is used
     with pytest.raises(InvalidInput, match="line 2: longer than"):
-        list(DataFiles([file]))
+        list(DataFiles([file], encoding="utf-8"))  # which accepts the hole's NUL bytes
 
 
 def test_missing_file_and_directory_are_one_line_errors(tmp_path: Path) -> None:

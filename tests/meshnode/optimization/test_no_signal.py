@@ -126,3 +126,8 @@ def selected_score(score, seed):
 )
 def test_a_selection_goes_on_if_the_task_is_hard(score, seed):
     assert selected_score(score, seed) > 0
+
+
+def test_a_small_selection_with_only_zero_scores_names_the_likely_cause():
+    chosen = World(1, program=lambda _example, _state: {"answer": "wrong"}).select(runs=5)
+    assert any("does 'color' receive its state" in warning for warning in chosen.warnings)
