@@ -49,12 +49,6 @@ _BINARY = re.compile(r"(?:(?<=(?<![a-z])[a-z])|(?<=[\d)])) ?([-+*/^=<>]) ?(?=[a-
 _PUNCTUATION = str.maketrans("", "", string.punctuation)
 
 
-def normalize(text: str) -> str:
-    """Plain SQuAD normalization after Unicode decomposition, for users' metrics. It drops signs: "-5" becomes "5"."""
-    text = unicodedata.normalize("NFD", text).lower().translate(_PUNCTUATION)
-    return " ".join(_ARTICLES.sub(" ", text).split())
-
-
 def normalize_together(*texts: str) -> list[str]:
     """Normalize strings together, skipping any step that would make one of them empty."""
     plain = [_plain(text) for text in texts]

@@ -38,17 +38,15 @@ class MeshEvaluate(dspy.Evaluate):
         mesh_id: str | None = None,
         name: str | None = None,
         mesh_threads: Callable[[], int | None] = lambda: None,
-        mesh_slots: Callable[[], int] | None = None,
         **options: Any,
     ) -> None:
-        """The thread count is `num_threads`, else `mesh_threads()`, else `mesh_slots()` plus a quarter, else DSPy's."""
+        """The thread count is `num_threads`, else `mesh_threads()`, else DSPy's."""
         super().__init__(**options)
         check_options(RunOptions, {"name": name})
         self.partial: Any = None
         self.run: str | None = None
         self._mesh_id, self._name = mesh_id, name
         self._mesh_threads = mesh_threads
-        self._mesh_slots = mesh_slots
 
     def __call__(
         self, program: Any, metric: Any = None, devset: Any = None, num_threads: Any = None, **options: Any
@@ -58,9 +56,6 @@ class MeshEvaluate(dspy.Evaluate):
         devset = devset if devset is not None else self.devset
         if num_threads is None and self.num_threads is None:
             num_threads = self._mesh_threads()
-            if num_threads is None and self._mesh_slots is not None:
-                slots = self._mesh_slots()
-                num_threads = slots + max(1, slots // 4)  # the extra threads hide the round trip to a node
         done: dict[int, tuple[Any, Any, Any]] = {}
         recording = _recording_metric(metric, done) if metric is not None else None
         self.partial = self.run = None

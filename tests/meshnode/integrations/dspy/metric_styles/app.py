@@ -1,6 +1,4 @@
-"""Declares each style as a metric. It also runs with the code of earlier releases, which have no `labels`."""
-
-import inspect
+"""Declares each style as a metric."""
 
 import meshnode
 
@@ -12,11 +10,10 @@ app.program("read")(Reader)
 for name, metric in STYLES.items():
     app.metric(name)(metric)
 
-if "labels" in inspect.signature(app.metric).parameters:
-    app.metric("is_typed", labels="typed")(is_typed)
-    app.metric("is_written", labels="written")(is_written)
-    for labels in ("typed", "written"):
-        app.metric(f"has_title_case.{labels}", labels=labels)(lambda gold, _: gold.get("Mood") is not None)
-    for name, metric in STYLES.items():
-        app.metric(f"{name}.typed", labels="typed")(metric)
-        app.metric(f"{name}.written", labels="written")(metric)
+app.metric("is_typed", labels="typed")(is_typed)
+app.metric("is_written", labels="written")(is_written)
+for labels in ("typed", "written"):
+    app.metric(f"has_title_case.{labels}", labels=labels)(lambda gold, _: gold.get("Mood") is not None)
+for name, metric in STYLES.items():
+    app.metric(f"{name}.typed", labels="typed")(metric)
+    app.metric(f"{name}.written", labels="written")(metric)

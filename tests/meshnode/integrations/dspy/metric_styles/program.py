@@ -156,3 +156,7 @@ def data_of(source, folder, rows=ROWS):
         writer.writerows(rows)
         file.seek(0)
         return str(path), as_examples(csv.DictReader(file))
+
+
+def scores_of(result):
+    return [row.score for row in result.results]

@@ -8,8 +8,7 @@ import pytest
 import meshnode
 from meshnode.errors import AppError, InvalidInput
 
-from .program import RIGHT_SCORES, data_of, is_typed, is_written, written
-from .score import scores_of
+from .program import RIGHT_SCORES, data_of, is_typed, is_written, scores_of, written
 from .styles import STYLES
 
 pytestmark = pytest.mark.xdist_group("metric styles")
