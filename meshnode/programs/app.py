@@ -37,7 +37,6 @@ from typing import Any, Literal, TypeAlias, TypeVar, cast, get_args
 
 from meshnode.errors import AppError
 from meshnode.programs.app_import import ignore_signal_handlers, load_module
-from meshnode.programs.import_guard import refuse_while_loading as refuse_while_loading  # released under this module
 from meshnode.programs.metric_labels import LABELS, Labels, with_labels
 from meshnode.programs.roles import Ecosystem, Group, builders_of, group_of, leaves
 from meshnode.programs.tasks.timeouts import ProgramTimeouts

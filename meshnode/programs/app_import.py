@@ -21,7 +21,6 @@ from meshnode.core.python_source import is_library
 from meshnode.core.tracebacks import error_location, one_line
 from meshnode.errors import AppError
 from meshnode.programs.import_guard import loading_files
-from meshnode.programs.import_guard import refuse_while_loading as refuse_while_loading  # released under this module
 
 #: The module name of `__main__` when a worker reimports it. As with multiprocessing, the block under `if __name__ ==
 #: "__main__":` does not run again.

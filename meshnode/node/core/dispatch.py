@@ -27,7 +27,6 @@ from meshnode.mesh import Caller, Event, R, Request, Responder
 from meshnode.node.core.admission import INTERNAL_PREFIX, MEMBERSHIP_PREFIX
 from meshnode.node.core.coordination_calls import CoordinationCalls
 from meshnode.node.core.user_handlers import PLAIN_TYPES, UserHandler, UserHandlers
-from meshnode.node.core.user_handlers import Context as Context
 from meshnode.recovery import Category, Reason, category_of
 
 OURS = INTERNAL_PREFIX
