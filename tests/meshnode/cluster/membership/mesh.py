@@ -85,7 +85,7 @@ class Mesh:
     ) -> Peer:
         bound = open_socket(host, port, transport=self.transport)
         address = join_address(advertise or host, bound.getsockname()[1])
-        started = started if started is not None else time.time_ns() // 1_000_000
+        started = started if started is not None else time.time_ns() // 1_000
         record = Record(
             node_id=node_id or f"{random.getrandbits(128):032x}",
             name=name,
