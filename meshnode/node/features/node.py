@@ -112,7 +112,7 @@ class Node(CoreNode):
         self.active_evaluations = ActiveEvaluations()
         self._job_code: RunCode | None = None
         self._job_tags: dict[str, str] = {}
-        self._payer = Payer(self.identity.node_id, self.mesh)
+        self._payer = Payer(self.identity.node_id)
         self.mesh.charge = self._payer.charge
 
     async def _assemble(self, core: CoreAssembly) -> None:
