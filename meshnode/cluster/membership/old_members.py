@@ -10,7 +10,7 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from meshnode.cluster.membership.messages import Record
-from meshnode.cluster.membership.release_info import PREVIOUS_RELEASE, TAG, parse_release_info
+from meshnode.cluster.membership.release_info import PREVIOUS_RELEASE, TAG, is_too_old, parse_release_info
 from meshnode.core.logs import get_logger
 from meshnode.mesh import Member, MemberChange
 
@@ -24,14 +24,10 @@ class OldMembers:
         self.own_level = parse_release_info(me.tags.get(TAG, "")).protocol_level
         self.refused: dict[str, str] = {}
 
-    def is_too_old(self, protocol_level: int) -> bool:
-        """Return whether this level is from before the previous release."""
-        return protocol_level < self.own_level - 1
-
     def refusal(self, record: Record) -> str:
         """Return why a member is refused, with the remedy. Empty if it is welcome."""
         about = parse_release_info(record.tags.get(TAG, ""))
-        if not self.is_too_old(about.protocol_level):
+        if not is_too_old(about.protocol_level, self.own_level):
             return ""
         return (
             f"{record.name} runs meshnode {about.release}, which is too old for this mesh; "

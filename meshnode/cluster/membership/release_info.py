@@ -40,6 +40,11 @@ _FOR_PREVIOUS_RELEASE = "ezvi"  # without these letters, 0.9.0 withholds feature
 NOT_REACHED = "?"  # an external state backend that this node has not reached yet
 
 
+def is_too_old(level: int, own_level: int) -> bool:
+    """Return whether a member's protocol level is from before the release that precedes `own_level`."""
+    return level < own_level - 1
+
+
 class ReleaseInfo(msgspec.Struct, frozen=True):
     """The parsed release tag.
 

@@ -57,7 +57,7 @@ from meshnode.cluster.membership.network import Network
 from meshnode.cluster.membership.old_members import OldMembers
 from meshnode.cluster.membership.peers_file import PeersFile, StoredPeer
 from meshnode.cluster.membership.program_lists import GetPrograms, ProgramLists
-from meshnode.cluster.membership.release_info import PREVIOUS_RELEASE, TAG, parse_release_info
+from meshnode.cluster.membership.release_info import PREVIOUS_RELEASE, TAG, is_too_old, parse_release_info
 from meshnode.cluster.membership.rtt import RoundTrips
 from meshnode.cluster.membership.seed_outcomes import SeedFailure
 from meshnode.cluster.membership.settings import LAN, Settings
@@ -581,7 +581,7 @@ class Membership:
         if self._network is not None and (redirect := self._network.redirect(request)) is not None:
             return redirect
         refusal = self.old_members.refused.get(request.node_id)
-        if refusal and self.old_members.is_too_old(request.protocol_level):  # otherwise it has been upgraded since
+        if refusal and is_too_old(request.protocol_level, self.old_members.own_level):  # else it was upgraded since
             return JoinRejection(request.nonce, self._swim.me.node_id, refusal, retry=False)
         mesh_id = self.mesh_id if self._joined else None
         if request.mesh_id not in ("", self.mesh_id) and self.on_other_mesh(request, mesh_id):
