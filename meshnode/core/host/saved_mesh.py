@@ -17,6 +17,8 @@ import contextlib
 import json
 import os
 import shlex
+import tempfile
+import time
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -113,10 +115,10 @@ class SavedMesh:
             (self.directory / _FILE).unlink(missing_ok=True)
             self.variables_file.unlink(missing_ok=True)
 
-    def archive(self, name: str) -> Path:
+    def archive(self) -> Path:
         """Move the settings, key, data and log into a new subdirectory, and return it. Raises ConfigError."""
         with self._writing():
-            (archive := self.directory / name).mkdir(mode=0o700)
+            archive = Path(tempfile.mkdtemp(prefix=time.strftime("left-%Y%m%d-%H%M%S-"), dir=self.directory))
             for entry in reversed(_CONTENTS):  # the settings last, so that an interrupted move can be repeated
                 with contextlib.suppress(FileNotFoundError):
                     (self.directory / entry).rename(archive / entry)

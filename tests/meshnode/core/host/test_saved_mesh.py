@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import time
 from pathlib import Path
 
 import pytest
@@ -33,6 +34,22 @@ def test_a_client_also_tries_the_peers_that_the_node_last_knew(directory: Path) 
     (saved.data_dir / "peers.json").write_text(json.dumps({"peers": [{"address": "10.0.0.2:7700"}]}))
     config = Config(**saved.client_settings())
     assert (config.seeds, config.gossip_profile, config.workers) == (("server:7700", "10.0.0.2:7700"), "wan", 1)
+
+
+def test_two_departures_in_one_second_keep_both_keys(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    strftime = time.strftime
+    monkeypatch.setattr(time, "strftime", lambda layout: strftime(layout, time.gmtime(0)))
+    saved = SavedMesh(directory)
+    archives = {}
+    for key in ("first", "second"):
+        saved.save()
+        saved.key_file.write_text(key)
+        archives[key] = saved.archive()
+    assert load_saved_mesh() is None
+    for key, archive in archives.items():
+        assert (archive / "mesh.key").read_text() == key
+        assert archive.name.startswith("left-19700101-000000")
+        assert archive.stat().st_mode & 0o777 == 0o700
 
 
 @pytest.mark.parametrize("content", [b"", b"[]", b'{"settings": 3, "working_directory": null}', b"\xff"])
