@@ -17,7 +17,7 @@ import pytest
 import meshnode
 from consensus.machines.formats import RUN_ACCOUNTS
 from meshnode.cluster.security.keyfile import KeyFile, make_key, save_keys
-from meshnode.errors import BudgetUsedUp
+from meshnode.errors import BudgetUsedUp, InvalidInput
 from tests.acceptance.runs.vendor import Vendor
 from tests.compatibility.mixed_mesh import Mesh
 from tests.compatibility.paused_store import APP, REQUESTS, SCRIPT, examples
@@ -66,14 +66,17 @@ class Site:
     def cents(self, payer):
         return sum(charge.cents for charge in self.vendor.bill if charge.payer == payer)
 
-    def add_dead_older_client(self):
-        options = ["--role", "client", "--name", "older", "--port", "0", "--mesh-key", "mesh.key"]
+    def add_older_member(self, *options):
+        options += ("--name", "older", "--port", "0", "--mesh-key", "mesh.key")
         with (self.mesh.folder / "older.log").open("ab") as log:
             command = ["-c", OLDER_MEMBER, "start", "--seed", self.leader["gossip"], *options]
             process = self.mesh.run(PREVIOUS, *command, stdout=log, stderr=log)
         self.mesh.processes["older"] = process
-        wait_until(lambda: "older" in [one["name"] for one in get(self.leader["http"], "/members")], "the client")
-        process.kill()
+        wait_until(lambda: "older" in [one["name"] for one in get(self.leader["http"], "/members")], "it to join")
+        return process
+
+    def add_dead_older_client(self):
+        self.add_older_member("--role", "client").kill()
 
     def connect(self):
         """Return a client with today's code."""
@@ -81,14 +84,14 @@ class Site:
 
 
 @contextmanager
-def running_site(folder, vendor, host_code):
+def running_site(folder, vendor, host_code, *host_options):
     (folder / "models.toml").write_text(f'[models.gpt]\nbase = "{vendor.url}"\nprice_input = 0\nprice_output = 5000\n')
     with closing(Mesh(folder)) as mesh:
         # Jobs take the interpreter on the path, and would install another one's missing packages.
         mesh.variables["PATH"] = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
         options = ("--mesh-key", "mesh.key", "--workers", "0")
         leader = mesh.start(PREVIOUS, "leader", options=options)
-        options += ("--accept-apps", "apps", "--models", "models.toml", "--workers", "1")
+        options += ("--accept-apps", "apps", "--models", "models.toml", "--workers", "1", *host_options)
         host = mesh.start(host_code, "host", leader["gossip"], options=options)
         yield Site(mesh, vendor, leader, host, len(vendor.bill))
         status = get(leader["http"], "/status")
@@ -134,9 +137,11 @@ def stored(tmp_path_factory, vendor):
             options = f"--seed {site.host['gossip']} --mesh-key ../mesh.key --name {name} --budget-usd {budget_usd}"
             command(f"eval qa {name}.jsonl --metric exact --app app:app --detach {options}")
         command("submit --node host --name sweep --budget-usd 0.05 --each first=0 script.py sweep {first}")
+        vendor.hold_after["child"] = 0  # if it used up the budget first, its parent would pause instead of ending
         command(f"submit --node host --name parent --budget-usd 0.05 parent.py {site.mesh.code[PREVIOUS]}")
-        wait_for(dict.fromkeys(["paused", "sweep", "child"], "paused"))
         wait_for(dict.fromkeys(["ended", "retried", "parent"], "done"))
+        vendor.hold_after.clear()
+        wait_for(dict.fromkeys(["paused", "sweep", "child"], "paused"))
         wait_until(lambda: len(site.limited_accounts()) == 3, "the accounts of the ended evaluations to be removed")
 
         vendor.flagged = set()
@@ -147,11 +152,11 @@ def stored(tmp_path_factory, vendor):
 
 
 @pytest.fixture
-def site(stored, vendor, tmp_path):
-    """A copy of that mesh, whose host has been upgraded."""
+def site(stored, vendor, tmp_path, request):
+    """A copy of that mesh, whose host has been upgraded. Its parameter, if any, is further options of the host."""
     bill = list(vendor.bill)
     folder = shutil.copytree(stored, tmp_path / "mesh", ignore=shutil.ignore_patterns("run", "apps", "peers.json"))
-    with running_site(folder, vendor, "today") as site:
+    with running_site(folder, vendor, "today", *getattr(request, "param", ())) as site:
         assert site.format() < RUN_ACCOUNTS
         yield site
     vendor.bill[:] = bill
@@ -229,3 +234,24 @@ def test_a_new_sweep_keeps_its_budget(site):
             sweep.wait(TIMEOUT_S)
         assert site.cents("new") == 5
         assert_finishes(site, "new", sweep)
+
+
+@pytest.mark.parametrize("site", [("--voter", "never")], indirect=True)  # so that the leader stays the only voter
+def test_a_budget_is_refused_until_an_older_replica_has_left(site):
+    def learners():
+        return get(site.leader["http"], "/status")["learners"]
+
+    site.add_older_member("--data-dir", "older", "--workers", "0")
+    wait_until(learners, "the older server to receive the log")
+    with site.connect() as client:
+        parent = client.jobs.get("parent")
+        folder = site.mesh.folder / "project"
+        with pytest.raises(InvalidInput, match="upgrade all nodes"):
+            parent.resume(budget_usd=0.08)
+        with pytest.raises(InvalidInput, match="upgrade all nodes"):
+            client.jobs.sweep(["script.py", "new", "{first}"], each={"first": [0]}, folder=folder, budget_usd=0.05)
+
+        site.mesh.stop("older")
+        wait_until(lambda: not learners(), "the older server to be removed")
+        assert (site.cents("child"), site.cents("new")) == (5, 0)
+        assert_finishes(site, "child", client.jobs.get("child"), budgeted=parent)
