@@ -236,13 +236,13 @@ def test_a_new_sweep_keeps_its_budget(site):
         assert_finishes(site, "new", sweep)
 
 
-@pytest.mark.parametrize("site", [("--voter", "never")], indirect=True)  # so that the leader stays the only voter
-def test_a_budget_is_refused_until_an_older_replica_has_left(site):
-    def learners():
-        return get(site.leader["http"], "/status")["learners"]
+@pytest.mark.parametrize("site", [("--voter", "never")], indirect=True)  # so that only the previous release can lead
+def test_a_budget_is_refused_until_an_older_voter_has_left(site):
+    def voters():
+        return get(site.leader["http"], "/status")["voters"]
 
-    site.add_older_member("--data-dir", "older", "--workers", "0")
-    wait_until(learners, "the older server to receive the log")
+    site.add_older_member("--data-dir", "older", "--workers", "0", "--voter", "always")
+    wait_until(lambda: site.leader["node_id"] not in voters(), "the older server to take the vote")
     with site.connect() as client:
         parent = client.jobs.get("parent")
         folder = site.mesh.folder / "project"
@@ -251,7 +251,7 @@ def test_a_budget_is_refused_until_an_older_replica_has_left(site):
         with pytest.raises(InvalidInput, match="upgrade all nodes"):
             client.jobs.sweep(["script.py", "new", "{first}"], each={"first": [0]}, folder=folder, budget_usd=0.05)
 
-        site.mesh.stop("older")
-        wait_until(lambda: not learners(), "the older server to be removed")
+        assert site.mesh.run(PREVIOUS, "-m", "meshnode", "leave", "--node", "older").wait(TIMEOUT_S) == 0
+        wait_until(lambda: voters() == [site.leader["node_id"]], "the older server to return the vote")
         assert (site.cents("child"), site.cents("new")) == (5, 0)
         assert_finishes(site, "child", client.jobs.get("child"), budgeted=parent)

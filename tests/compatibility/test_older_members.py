@@ -59,7 +59,8 @@ def test_one_that_enters_through_the_previous_release_is_refused_until_it_is_upg
     previous = mesh.start(PREVIOUS, "previous", new["gossip"])
     mesh.start(OLDER, "old", previous["gossip"], options=("--role", "client"))
     wait_until(lambda: state_of("old", new), "the record of the old member")
-    assert (state_of("old", new), state_of("old", previous)) == ("dead", "alive")
+    wait_until(lambda: state_of("old", previous) == "alive", "the previous release to accept it")
+    assert state_of("old", new) == "dead"
     assert get(new["http"], "/health")["components"]["releases"] == {"status": "degraded", "problem": REMEDY}
     assert REMEDY in (mesh.folder / "new.log").read_text()
 
@@ -84,7 +85,7 @@ def test_restart_keeps_a_node_running_while_its_peers_are_too_old(tmp_path):
                 assert code != 0
                 assert "old runs meshnode 0.8.0, which is too old to work beside this release" in output
             assert (tmp_path / "saved" / PROCESS_FILE).read_text() == before
-            assert state_of("here", peer) == "alive"
+            wait_until(lambda: state_of("here", peer) == "alive", "the node to respond")
 
             mesh.stop("old")
             code, output = command(mesh, "today", "restart")
