@@ -29,7 +29,7 @@ CONNECTIONS = 30
 @contextmanager
 def mesh(key_file: Path | None) -> Iterator[None]:
     """Set the mesh key, or none, for nodes started in this block."""
-    os.environ.pop("MESHNODE_KEY_FILE", None)
+    os.environ["MESHNODE_INSECURE"] = "1" if key_file is None else "0"
     if key_file is not None:
         os.environ["MESHNODE_KEY_FILE"] = str(key_file)
     yield

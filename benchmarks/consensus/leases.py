@@ -130,7 +130,7 @@ class StandIns:
 
 
 def voter(folder: Path, *seeds: str) -> Node:
-    return Node(Config(port=0, http=False, workers=0, seeds=seeds, data_dir=folder, voters=VOTERS))
+    return Node(Config(port=0, http=False, workers=0, seeds=seeds, data_dir=folder, voters=VOTERS, insecure=1))
 
 
 async def vote(folder: Path, seed: str) -> None:

@@ -30,11 +30,10 @@ def exposures(config: Config) -> list[Exposure]:
     if config.http and config.http_read == "open" and not is_loopback(config.http_bind):
         problem = f"anyone who can reach HTTP on {config.http_bind} can read stored rows, variables, settings and /tap"
         found.append(Exposure("HTTP reads", problem, start_with("--http-read token", "the node")))
-    if (config.key_file is None or config.insecure) and (models := _models_with_keys(config)):
+    if config.insecure and (models := _models_with_keys(config)):
         others = "another Unix user on this machine" if is_loopback(config.bind) else "anyone who can reach it"
         problem = f"this node has no mesh key, so {others} can join and spend its provider key ({', '.join(models)})"
-        advice = "run `meshnode keygen` and start every node with --mesh-key mesh.key"
-        found.append(Exposure("provider key", problem, advice + (", without --insecure" if config.insecure else "")))
+        found.append(Exposure("provider key", problem, "start every node without --insecure"))
     return found
 
 

@@ -32,6 +32,7 @@ from meshnode.programs.referenced_globals import ReferencedGlobals, names_in
 from meshnode.programs.state_validation import check_keys, split_model, variables_of
 from meshnode.programs.tasks.inputs import case_tolerant
 from meshnode.recovery import Reason
+from meshnode.workers.private_cache import protect_response_cache
 from meshnode.workers.program_lifecycle import ProgramLifecycle, has_life_cycle
 from meshnode.workers.threads import Interrupted
 
@@ -73,6 +74,7 @@ class Programs:
     """A worker's program cache: builds on first use and rebuilds after a redeclaration."""
 
     def __init__(self, app: App) -> None:
+        protect_response_cache()
         self._app = app
         self._built: OrderedDict[tuple[str, bytes | None], Program] = OrderedDict()
         self._declared: dict[str, _Declared] = {}  # the builders of the cached programs

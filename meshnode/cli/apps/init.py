@@ -65,7 +65,7 @@ def init(directory: Path, as_json: bool) -> None:
             write_atomic(directory / name, text.encode(), mode=None, durable=False, overwrite=False)
     except OSError as error:
         raise MeshError(f"{directory}: {error.strerror}") from None
-    if not os.path.lexists(directory / "mesh.key"):  # without a key, any Unix user could join on loopback
+    if not os.path.lexists(directory / "mesh.key"):
         create_key_file(directory / "mesh.key")
         written.append("mesh.key")
     if as_json:

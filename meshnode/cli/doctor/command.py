@@ -24,7 +24,7 @@ from meshnode.cli.doctor.findings import DoctorCheck, print_checks
 from meshnode.cli.doctor.keys import check_exposure, check_keys, keys_of
 from meshnode.cli.doctor.routes import check_absent, check_routes
 from meshnode.cli.monitoring.status import details
-from meshnode.core.addresses import join_address, split_address
+from meshnode.core.addresses import is_loopback, join_address, split_address
 from meshnode.core.host.join_settings import settings_for_saved_mesh, settings_for_seeds
 from meshnode.core.host.node_registry import find, running, running_elsewhere
 from meshnode.core.host.runtime_directory import runtime_dir
@@ -198,8 +198,16 @@ def _unresponsive_check(node: LocalNode, why: str) -> DoctorCheck:
 
 
 def _local_key_file(address: str) -> Path | None:
-    """Return the key file for the mesh at this address, if it is the saved mesh or has a local member."""
-    used = settings_for_seeds([address]).get("key_file")
+    """Return the key file for the mesh at this address, if it is the saved mesh or has a local member.
+
+    On loopback, it is otherwise the Unix user's key, as for a node that joins there.
+    """
+    from meshnode.cluster.security.user_key import user_key_file
+
+    known = settings_for_seeds([address])
+    if not known and is_loopback(split_address(address)[0]):
+        return user_key_file()
+    used = known.get("key_file")
     return Path(used) if used is not None and os.access(used, os.R_OK) else None
 
 
@@ -419,10 +427,11 @@ def _check_relay_ports(node: LocalNode, members: list[dict[str, Any]]) -> Iterat
 
 def _no_response_advice(port: int, key_file: Path | None) -> str:
     from meshnode.cluster.security.replay_protection import SKEW_S
+    from meshnode.cluster.security.user_key import is_user_key
 
     advice = f"start the node, or allow UDP {port} through the firewalls in both directions"
-    if key_file is None:
-        return f"{advice}; if the mesh has a key, pass it with --mesh-key, or the node will not respond"
+    if key_file is None or is_user_key(key_file):
+        return f"{advice}; if the mesh has a key of its own, pass it with --mesh-key, or the node will not respond"
     return (
         f"{advice}; or its mesh key differs (compare `meshnode keys list` on both hosts), or the clocks "
         f"are more than {SKEW_S:g} s apart (compare `date`)"
@@ -441,7 +450,7 @@ def _check_response(
     elif key_file is None:
         yield DoctorCheck(f"{title}: mesh key", True, "this mesh has none")
     else:
-        advice = "leave --mesh-key (or MESHNODE_KEY_FILE) out to join this mesh, or start its nodes with the key"
+        advice = "start its nodes with the key, or join it with --insecure"
         yield DoctorCheck(f"{title}: mesh key", False, "this mesh has no key, so it rejects yours", advice)
     yield _clock(title, result.ahead_s)
     yield _advertised(title, host, port, found, result, key_file)

@@ -58,9 +58,12 @@ def probe_node(host: str, port: int, key_file: Path | None) -> ProbeResponse | s
         over_udp = _send_probe(probe, (host, port), envelopes, "udp")
     if isinstance(over_udp, ProbeResponse):
         return over_udp
-    with contextlib.closing(socket.socket(_family(host), socket.SOCK_STREAM)) as probe:
-        over_tcp = _send_probe(probe, (host, port), envelopes, "tcp")
-    return over_tcp if isinstance(over_tcp, ProbeResponse) else over_udp
+    for envelope in envelopes:  # a node closes a connection that brings the wrong one
+        with contextlib.closing(socket.socket(_family(host), socket.SOCK_STREAM)) as probe:
+            over_tcp = _send_probe(probe, (host, port), [envelope], "tcp")
+        if isinstance(over_tcp, ProbeResponse):
+            return over_tcp
+    return over_udp
 
 
 def probe_relay(host: str, port: int, key_file: Path | None) -> ProbeResponse | None:

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any
 from channels.errors import AddressInUse
 from meshnode.cli.common.output import print_status
 from meshnode.cli.node.startup_hints import port_conflict_hint, reject_http_seeds, startup_warnings
+from meshnode.cluster.security.user_key import is_user_key
 from meshnode.core.addresses import is_loopback, split_address
 from meshnode.core.host import file_descriptors
 from meshnode.core.host.directory_lock import refuse_if_in_use
@@ -213,17 +214,19 @@ def _greet(node: Node) -> None:
     if not sys.stderr.isatty():
         return  # the JSON log has the same information
     ready = node.ready
-    key = f" --mesh-key {node.config.key_file}" if node.config.key_file else ""
+    key = "" if is_user_key(node.config.key_file) else f" --mesh-key {node.config.key_file}"
+    if node.config.insecure:
+        key = " --insecure" * node.config.insecure
     others = "Others on this machine" if is_loopback(split_address(ready["gossip"])[0]) else "Others"
     print_status(f"{ready['name']} is ready. {others} join with: meshnode start --seed {ready['gossip']}{key}")
     if ready["http"]:
         scheme = "https" if node.config.tls_cert_file else "http"
-        print_status(f"Dashboard: {scheme}://{ready['http']}/. Ctrl-C stops the node.")
+        print_status(f"Dashboard: {scheme}://{ready['http']}/ (`meshnode dashboard` signs in). Ctrl-C stops the node.")
 
 
 def _log_startup_hints(node: Node) -> None:
     log = get_logger("meshnode.start")
     for hint in startup_warnings(node.mesh.me, node.mesh_id, node.members(), running()):
         log.warning(hint)
-    if node.config.key_file is not None and node.config.bind == "127.0.0.1":
+    if node.config.sources["key_file"] != "default" and node.config.bind == "127.0.0.1":
         log.info("only nodes of this machine can join; for others start it with --bind 0.0.0.0")

@@ -51,12 +51,14 @@ class Policy(NamedTuple):
 
     may_move: the host was not configured, so any address of this machine may be advertised.
     default_host: returns such an address, also on a network without a default route.
+    has_own_key: the mesh key is one that other machines can have, and not the Unix user's.
     """
 
     seeds: Sequence[str] = ()
     outbound_only: bool = False
     may_move: bool = False
     default_host: Callable[[], str] | None = None
+    has_own_key: bool = True
 
 
 class DirectAddress(NamedTuple):

@@ -163,7 +163,7 @@ class RelayNetwork:
             needs_no_socket = self._policy.outbound_only or self._membership.me.role == "client"
             if not needs_no_socket:
                 raise
-            if isinstance(self._envelope, PlainEnvelope):
+            if not self._policy.has_own_key:
                 advice = "give the mesh's key with --mesh-key or MESHNODE_KEY_FILE"
                 raise ConfigError(f"{advice}; if it has none: {error}") from None
         found = await asyncio.get_running_loop().getaddrinfo(*split_address(address), type=socket.SOCK_STREAM)

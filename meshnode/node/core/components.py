@@ -12,7 +12,6 @@ from channels.transport import Channels
 from meshnode.cluster.membership.live_slots import LiveSlots
 from meshnode.cluster.membership.service import Membership
 from meshnode.cluster.relay.network import RelayNetwork
-from meshnode.cluster.security.factory import warn_if_open
 from meshnode.core.logs import get_logger
 from meshnode.core.node_identity import begin_founding, end_founding, is_founding, save_mesh_id
 from meshnode.core.runtime.task_supervisor import Supervisor
@@ -89,7 +88,7 @@ class CoreComponents(msgspec.Struct, frozen=True, kw_only=True):
     channels: Channels
     http_listener: socket.socket | None  # None: this node serves no HTTP
     http: str | None  # the local "host:port" of the HTTP listener
-    secured: MeshSecurity | None  # None: this mesh has no key
+    secured: MeshSecurity | None  # None with --insecure
     certificates: CertificateExpiry
     network: RelayNetwork
     relay_handover: RelayHandover
@@ -122,8 +121,9 @@ class CoreComponents(msgspec.Struct, frozen=True, kw_only=True):
         if founded:
             begin_founding(config.data_dir)
         save_mesh_id(config.data_dir, mesh_id)
-        warn_if_open(self.config, self.secured)
-        if self.secured is not None:
+        if self.secured is None:
+            log.warning("--insecure: anyone who can reach this node can join its mesh", bind=self.config.bind)
+        else:
             self.secured.save_revocations()  # those of the join, before the node counts as started
             self.supervisor.start("certificates", self.secured.watch_certificates)
         self.supervisor.start("own address", self.network.monitor.run)

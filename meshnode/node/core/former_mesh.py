@@ -60,7 +60,7 @@ class FormerMesh:
 
     async def join_or_found(self, membership: Membership, config: Config) -> bool:
         """Join through the seeds or a former peer, or else found a mesh. Return True if founded. Raises JoinError."""
-        if config.key_file is not None and not config.insecure and config.role == "node":
+        if not config.insecure and config.role == "node":
             membership.on_other_mesh = self._on_other_mesh
             if membership.mesh_id is not None:
                 # Invite first, or a restarted founder would reject this node permanently.

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, Literal, Self
 from channels import forks
 from consensus.machines import formats
 from meshnode.cluster.absent_servers import AbsentServers
+from meshnode.cluster.security.factory import with_default_key
 from meshnode.core.config.node import Config
 from meshnode.core.config.secrets import secret_values
 from meshnode.core.host import failed_writes
@@ -74,7 +75,7 @@ class CoreNode:
     ) -> None:
         """Create a node. handlers: each `handler(args, context)` that peers may `call`, by name."""
         log_as_a_library()
-        self.config = Config() if config is None else config
+        self.config = with_default_key(Config() if config is None else config)
         self.identity = identity or load_identity(self.config.data_dir)
         is_persistent = identity is not None or self.config.data_dir is not None
         self.name = self.config.name or default_name(self.identity.node_id, is_persistent=is_persistent)
@@ -469,7 +470,7 @@ class CoreNode:
     def _secured(self) -> MeshSecurity:
         secured = self._running().secured
         if secured is None:
-            raise ConfigError("this mesh has no key; make one with `meshnode keygen` and start its nodes with it")
+            raise ConfigError("this mesh has no key; start its nodes without --insecure")
         return secured
 
     def _log_fields(self, operation: str | None) -> dict[str, Any]:

@@ -11,6 +11,7 @@ from starlette.routing import Route
 
 from consensus.machines.runs import UNFINISHED
 from meshnode.cluster.security.key_rotation import participants, rotate_key
+from meshnode.cluster.security.user_key import is_user_key
 from meshnode.core.text.suggestions import did_you_mean
 from meshnode.detached.chunks import read_part
 from meshnode.detached.shipment import MANIFEST, read_any_copy
@@ -35,8 +36,8 @@ class RotateBody(msgspec.Struct, forbid_unknown_fields=True):
 async def rotate(request: Request) -> Response:
     """Rotate the key, and return its id and the names of the members that have it and that are locked out."""
     node, body = node_of(request), await parse_body(request, RotateBody, MAX_BODY_BYTES)
-    if not node.security()["encrypted"]:
-        raise InvalidInput("this mesh has no key to rotate; found one that has with `meshnode up`")
+    if node.config.insecure or is_user_key(node.config.key_file):
+        raise InvalidInput("this mesh has no key of its own to rotate; found one with `meshnode up`")
     excluded = _node_ids(node, body.exclude)
     if not body.force:
         await _check_safe(node, excluded)

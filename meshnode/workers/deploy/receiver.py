@@ -109,10 +109,8 @@ def open_app_store(config: Config, location: str | None = DEFAULT_APP) -> AppSto
     """Open the app store, or return None if pushes are disabled. location: of the node's app. Raises ConfigError."""
     if config.accept_apps is None:
         return None
-    if config.key_file is None or config.insecure:
-        raise ConfigError(
-            "accept_apps: requires a mesh with a key, or anyone could run code here; see `meshnode keygen`"
-        )
+    if config.insecure:
+        raise ConfigError("accept_apps: requires a mesh with a key, or anyone could run code here; drop --insecure")
     if config.app is not None and (config.app.startswith("/") or ".." in config.app):
         raise ConfigError('accept_apps: set which app to load, relative to the pushed folder: app = "app:app"')
     if config.role != "node" or config.workers < 1:

@@ -91,8 +91,8 @@ async def test_correct_missing_wrong_and_unneeded_keys_are_diagnosed(meshnode: C
         code, checks = await examine(meshnode, address, "--mesh-key", str(other), shows="meshnode keys list")
         assert code == 1
         assert "meshnode keys list" in checks[gossip]["advice"]
-    async with running() as node:
-        code, checks = await examine(meshnode, node.ready["gossip"], "--mesh-key", str(key), shows="leave --mesh-key")
+    async with running(insecure=1) as node:
+        code, checks = await examine(meshnode, node.ready["gossip"], "--mesh-key", str(key), shows="with --insecure")
         assert (code, checks["mesh key"]["ok"]) == (1, False)
 
 

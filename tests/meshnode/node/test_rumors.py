@@ -22,7 +22,8 @@ async def test_a_suspect_with_a_call_in_flight_is_asked_over_its_connection(node
     # As in a large mesh, where it is rarely this node's turn to probe that member or to gossip to it.
     monkeypatch.setattr(Prober, "probe_next", lambda _: 10)
     monkeypatch.setattr(Prober, "_on_suspected", lambda *_: None)
-    caller, callee = await nodes.start("a"), await nodes.start("b", app=app)
+    caller = await nodes.start("a", insecure=1)  # the claims below have no signatures
+    callee = await nodes.start("b", app=app, insecure=1)
     await until(lambda: len(caller.members()) == 2)
     call = asyncio.ensure_future(caller.call("b", "work", timeout_s=60))
     await has_begun.wait()

@@ -12,14 +12,13 @@ from typing import Any
 
 import pytest
 import zmq
-from structlog.testing import capture_logs
 
 from channels.transport import CHANNEL_NAMES
-from meshnode import Config, Node
+from meshnode import Config, CoreNode, Node
 from meshnode.cluster.membership.messages import JoinRequest, encode
 from meshnode.cluster.membership.udp_transport import PlainEnvelope
 from meshnode.cluster.security.certificates import CERTIFICATE_FILE
-from meshnode.cluster.security.factory import open_security, warn_if_open
+from meshnode.cluster.security.factory import open_security, with_default_key
 from meshnode.cluster.security.keyfile import KeyFile, load_keys, make_key, save_keys
 from meshnode.core.node_identity import load_identity
 from meshnode.errors import ConfigError, JoinError, MeshError, Unreachable
@@ -88,8 +87,8 @@ async def test_nodes_with_the_key_talk_on_every_channel_at_once(nodes: Nodes) ->
 async def test_join_between_keyed_and_keyless_nodes_fails_fast(nodes: Nodes) -> None:
     keyed = await nodes.start("keyed", port=free_base())
     with pytest.raises(JoinError, match="uses a mesh key; start this one with --mesh-key"):
-        await nodes.start("without", keyed, key_file=None, join_timeout_s=60)
-    bare = await nodes.start("bare", port=free_base(), key_file=None)
+        await nodes.start("without", keyed, insecure=1, join_timeout_s=60)
+    bare = await nodes.start("bare", port=free_base(), insecure=1)
     with pytest.raises(JoinError, match="runs without a key; start both nodes with the same key"):
         await nodes.start("with", bare, join_timeout_s=60)
 
@@ -97,9 +96,9 @@ async def test_join_between_keyed_and_keyless_nodes_fails_fast(nodes: Nodes) -> 
 async def test_a_joiner_without_the_key_gets_no_answer_and_leaves_nothing(nodes: Nodes, tmp_path: Path) -> None:
     a = await nodes.start("a")
     other = new_key_file(tmp_path / "other.key")
-    for key_file in (other, None):
+    for settings in ({"key_file": other}, {"key_file": None}, {"insecure": 1}):
         with pytest.raises(JoinError, match="no answer from"):
-            await nodes.start("stranger", a, key_file=key_file, join_timeout_s=0.4)
+            await nodes.start("stranger", a, **settings, join_timeout_s=0.4)
     await until(lambda: statistics(a).get("dropped_other_key", 0) > 0 < statistics(a).get("dropped_not_sealed", 0))
     assert states(a) == {"a": "alive"}
     assert links(a) == 0
@@ -259,8 +258,8 @@ async def test_a_key_file_that_became_unusable_changes_nothing(nodes: Nodes) -> 
     with pytest.raises(ConfigError, match="contains no mesh key"):
         a.reload_keys()
     assert a.security() == before
-    keyless = await nodes.start("keyless", key_file=None)
-    with pytest.raises(ConfigError, match="meshnode keygen"):
+    keyless = await nodes.start("keyless", insecure=1)
+    with pytest.raises(ConfigError, match="without --insecure"):
         keyless.reload_keys()
 
 
@@ -309,25 +308,33 @@ async def test_only_certified_nodes_join_and_the_revoked_are_disconnected_at_onc
         a.revoke(new_authority().revoke(c.node_id))
 
 
-def test_only_nodes_warn_about_a_missing_key() -> None:
-    def messages(**settings: Any) -> list[str]:
-        with capture_logs() as logs:
-            warn_if_open(Config(port=0, seeds=["127.0.0.1:7700"], **settings), None)
-        return [str(one["event"]).partition(":")[0] for one in logs]
+async def test_nodes_without_a_key_share_their_users_and_admit_no_other(tmp_path, monkeypatch) -> None:
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "owner"))
+    async with CoreNode(Config(port=0)) as server:
+        joining = {"port": 0, "seeds": [server.ready["gossip"]]}
+        async with CoreNode(Config(**joining)) as second:
+            assert second.mesh_id == server.mesh_id
+        assert (tmp_path / "owner/meshnode/user.key").stat().st_mode & 0o077 == 0
+        monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "other"))
+        for insecure in (0, 1):
+            with pytest.raises(JoinError):
+                await CoreNode(Config(**joining, insecure=insecure, join_timeout_s=1)).start()
 
-    assert messages() == ["this mesh has no key"]
-    assert messages(role="client") == []
-    assert messages(role="client", insecure=1, key_file="mesh.key") == ["--insecure"]
+
+async def test_a_user_without_a_writable_home_gets_a_key_for_this_process(monkeypatch) -> None:
+    monkeypatch.setenv("XDG_STATE_HOME", "/dev/null")
+    async with CoreNode(Config(port=0)) as one, CoreNode(Config(port=0, seeds=[one.ready["gossip"]])) as other:
+        assert other.security()["encrypted"]
 
 
 def test_without_a_key_only_loopback_addresses_may_be_bound(tmp_path: Path) -> None:
     identity = load_identity(None)
 
     def check_bind(**settings: Any) -> object:
-        return open_security(Config(**settings), identity)
+        return open_security(with_default_key(Config(**settings)), identity)
 
     for bind in ("127.0.0.1", "127.8.8.8", "::1", "localhost"):
-        assert check_bind(bind=bind) is None
+        assert check_bind(bind=bind) is not None
     key_file = new_key_file(tmp_path / "mesh.key")
     for bind in ("0.0.0.0", "::", "192.0.2.1", "some-host"):
         with pytest.raises(ConfigError, match="meshnode keygen"):

@@ -51,6 +51,8 @@ async def test_a_starting_node_rejects_work_with_a_retryable_error(step, stub, t
 
     nodes, settings = Nodes(), {"app": app, "port": free_base(), "data_dir": tmp_path, "gossip_profile": "wan"}
     settings["models"] = {"small": {"base": stub.base}}
+    if step[0] is TaskService:
+        monkeypatch.setenv("MESHNODE_INSECURE", "1")  # with a key, it admits no peer before it has joined
     try:
         peer = await nodes.start("peer", gossip_profile="wan")  # slow to declare the other one dead
         await nodes.start("box", **settings)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import socket
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -16,7 +15,6 @@ from channels.direct_handshake import TOKEN_BYTES, Ticket, dial
 from channels.router import Router
 from meshnode.node.core.direct_links import LinkNegotiator
 from meshnode.state.replication.messages import LocateLeader
-from tests.meshnode.cluster.security.conftest import new_key_file
 from tests.meshnode.nodes import Nodes
 from tests.support.internals import components_of
 from tests.support.waiting import until
@@ -53,12 +51,9 @@ async def call(node: meshnode.Node, times: int, peer: str = "server") -> None:
 
 
 @pytest.mark.parametrize("is_secret", [False, True], ids=["plain", "sealed"])
-async def test_frequent_caller_gets_a_link_encrypted_in_a_keyed_mesh(
-    nodes: Nodes, tmp_path: Path, *, is_secret: bool
-) -> None:
-    key_file = new_key_file(tmp_path / "mesh.key") if is_secret else None
-    server = await nodes.start("server", app=echoing(), key_file=key_file, direct_links=True)
-    client = await nodes.start("client", role="client", key_file=key_file, direct_links=True)
+async def test_frequent_caller_gets_a_link_encrypted_in_a_keyed_mesh(nodes: Nodes, *, is_secret: bool) -> None:
+    server = await nodes.start("server", app=echoing(), insecure=not is_secret, direct_links=True)
+    client = await nodes.start("client", role="client", insecure=not is_secret, direct_links=True)
     await call(client, 5)
     assert direct_links(server, client) == [0, 0]
 

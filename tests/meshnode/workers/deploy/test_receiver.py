@@ -31,7 +31,6 @@ def app(text):
 @pytest.mark.parametrize(
     ("settings", "why"),
     [
-        ({"key_file": None}, "requires a mesh with a key"),
         ({"insecure": 1}, "requires a mesh with a key"),
         ({"app": "/srv/app.py:app"}, "set which app to load"),
         ({"app": "../app.py:app"}, "set which app to load"),
