@@ -44,7 +44,7 @@ RUN groupadd --system --gid 10001 meshnode \
     && install -d /app
 COPY --from=build /opt/meshnode /opt/meshnode
 # Binding an address that other containers can reach requires a mesh key. HTTP stays on the container's
-# loopback address; to open it, set MESHNODE_HTTP_BIND=0.0.0.0 and MESHNODE_HTTP_READ=token.
+# loopback address; to open it, set MESHNODE_HTTP_BIND=0.0.0.0.
 ENV PATH=/opt/meshnode/bin:$PATH \
     PYTHONUNBUFFERED=1 \
     MESHNODE_BIND=0.0.0.0 \

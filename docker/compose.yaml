@@ -34,7 +34,6 @@ x-settings: &settings
   MESHNODE_WORKERS: ${MESHNODE_WORKERS:-1}
   # Needed for Prometheus and for the port below, which is published only on the host's loopback address.
   MESHNODE_HTTP_BIND: 0.0.0.0
-  MESHNODE_HTTP_READ: token
   MESHNODE_TOKEN_FILE: /run/secrets/node_token
   LM_BASE: ${LM_BASE:-http://model:8000/v1}
   LM_MODEL: ${LM_MODEL:-tiny}

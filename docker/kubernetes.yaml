@@ -98,7 +98,6 @@ spec:
             - {name: MESHNODE_MODEL_KEY_FILE, value: /etc/meshnode/model.key}
             # The probes connect to the pod's address. Everything else, including Prometheus, needs a credential.
             - {name: MESHNODE_HTTP_BIND, value: 0.0.0.0}
-            - {name: MESHNODE_HTTP_READ, value: token}
             - {name: MESHNODE_HTTP_HOSTS, value: meshnode} # add the names that browsers use
           ports:
             - {name: gossip, containerPort: 7700, protocol: UDP}
@@ -191,7 +190,6 @@ spec:
             - {name: MESHNODE_TOKEN_FILE, value: /etc/meshnode/node.token}
             - {name: MESHNODE_MODEL_KEY_FILE, value: /etc/meshnode/model.key}
             - {name: MESHNODE_HTTP_BIND, value: 0.0.0.0}
-            - {name: MESHNODE_HTTP_READ, value: token}
           ports:
             - {name: http, containerPort: 7705}
           startupProbe:

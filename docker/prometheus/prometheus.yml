@@ -4,7 +4,7 @@ global:
 rule_files: [alerts.yml]
 scrape_configs:
   - job_name: meshnode
-    # For nodes with --http-read token: meshnode models key add prometheus --read --model none > meshnode.key
-    # authorization: {credentials_file: meshnode.key}
+    # Create the key beside this file: meshnode models key add prometheus --read --model none > meshnode.key
+    authorization: {credentials_file: meshnode.key}
     static_configs:
       - targets: ["localhost:7705"]

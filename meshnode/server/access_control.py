@@ -76,7 +76,7 @@ class AccessControl:
         credentials: Credentials,
         *,
         routes: Sequence[BaseRoute] = (),
-        open_reads: bool = True,
+        open_reads: bool = False,
         hosts: Iterable[str] = (),
         gateway: GatewayApp | None = None,
         origins: Iterable[str] = (),

@@ -91,14 +91,15 @@ def build(
     gateway: GatewayApp | None = None,
     origins: Iterable[str] = (),
     extra_routes: Iterable[Route] = (),
+    session_key: bytes | None = None,
 ) -> ASGIApp:
     """Build a node's ASGI app.
 
     token: required for state-changing requests. hosts: extra allowed host names.
     gateway: the model gateway under /v1. origins: the gateway's CORS origins.
-    extra_routes: routes of higher layers, served behind the same access control.
+    extra_routes: routes of higher layers, served behind the same access control. session_key: see `Credentials`.
     """
-    credentials = Credentials(token, GatewayKeys() if gateway is None else gateway.keys)
+    credentials = Credentials(token, GatewayKeys() if gateway is None else gateway.keys, session_key)
     mesh_status = LiveMeshStatus(node)
     app = Starlette(
         routes=[

@@ -1,8 +1,9 @@
 """Identifies the sender of an API request by the node token, a gateway key or a dashboard session cookie.
 
 A session cookie is "EXPIRY:USER:SIGNATURE". It grants only read access and contains no key, because browsers send a
-cookie to every port of a host. The signature covers the hash of the user's key and is keyed with the node token. So
-revoking the key ends the session, and nodes that share a token behind a load balancer share their sessions.
+cookie to every port of a host. The signature covers the hash of the user's key, so revoking the key ends the session.
+It is keyed with the token of a token file, so that nodes behind a load balancer share their sessions. A node without
+one has a new token at each start, and uses its identity instead, so that sessions outlast a restart.
 """
 
 from __future__ import annotations
@@ -58,13 +59,14 @@ def session_cookie_name(host: bytes) -> str:
 
 
 class Credentials:
-    """All credentials that a node accepts."""
+    """All credentials that a node accepts. session_key: signs the cookies; by default, the token does."""
 
-    def __init__(self, token: str, keys: GatewayKeys) -> None:
+    def __init__(self, token: str, keys: GatewayKeys, session_key: bytes | None = None) -> None:
         if not token:
             raise AssertionError("a server without a token would let anyone change its state")
         self.keys = keys
         self._token = token.encode()
+        self._session_key = session_key or self._token
         self._links: dict[bytes, float] = {}  # when each unused sign-in code expires, by its hash
 
     def identify(self, headers: Mapping[bytes, bytes]) -> Principal | None:
@@ -106,5 +108,5 @@ class Credentials:
 
     def _signed(self, expiry: str, key: ApiKey | None) -> str:
         user, digest = ("", b"") if key is None else (key.user, key.digest)
-        signature = hmac.digest(self._token, f"session:{expiry}:{user}:".encode() + digest, "sha256")
+        signature = hmac.digest(self._session_key, f"session:{expiry}:{user}:".encode() + digest, "sha256")
         return f"{expiry}:{user}:{signature.hex()}"

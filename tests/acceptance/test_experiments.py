@@ -11,6 +11,7 @@ from importlib.metadata import version
 
 import pytest
 
+from tests.acceptance.browser.dashboard import visit
 from tests.e2e.conftest import Cluster
 
 #: DSPy 3.4 returns only a response's text, without its upstream model or the finish reason of a cached one.
@@ -190,7 +191,7 @@ def test_the_dashboard_plots_cost_and_shows_what_differed(mesh, page, complaints
     mesh.meshnode("vars", "set", "prefix", "<b>Be brief</b>")
     mesh.meshnode(*mesh.eval("plain"))
     address = f"http://{mesh.nodes[0].http}/runs"
-    page.goto(address)
+    visit(page, address)
     page.get_by_label("Filter runs").fill("plot")
     small, big = (page.get_by_role("link", name=re.compile(f"plot-{name}: score")) for name in ("small", "big"))
     assert small.bounding_box()["x"] < big.bounding_box()["x"]
@@ -199,7 +200,7 @@ def test_the_dashboard_plots_cost_and_shows_what_differed(mesh, page, complaints
     expect(page.locator("#about-figures")).to_contain_text("truncated by max_tokens8")
     page.locator("#grid .one").first.click()
     expect(page.locator("#row-parts")).to_contain_text("judge: too terse")
-    page.goto(f"{address}/plot-small/beside/last")
+    visit(page, f"{address}/plot-small/beside/last")
     expect(page.locator("#versus-conditions")).to_contain_text('variable prefix"" → <b>Be brief</b>')
     assert not complaints
 
@@ -214,5 +215,5 @@ def test_a_resume_after_a_push_of_other_data_is_mixed(mesh, page):
         done = mesh.meshnode(*mesh.eval("lookup", *flags, "--json"))
     assert json.loads(done.stdout)["score"] == 50
     assert re.search(r"the result is mixed.*pushed files: \w{12}, then \w{12}", done.stderr)
-    page.goto(f"http://{mesh.nodes[0].http}/runs/pushed")
+    visit(page, f"http://{mesh.nodes[0].http}/runs/pushed")
     expect(page.locator("#about-warnings")).to_contain_text("pushed files")

@@ -49,7 +49,7 @@ class Reader:
                 "MESHNODE_DISCOVER_MODELS": "false",
                 "LANG": "C.UTF-8",
             }
-            for stop in (["meshnode", "down"], ["meshnode", "cluster", "down"]):
+            for stop in (["meshnode", "down"], ["meshnode", "cluster", "down", "--delete"]):
                 self.stack.callback(subprocess.run, stop, env=self.shells[host], capture_output=True)
         return self.shells[host]
 

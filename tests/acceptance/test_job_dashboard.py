@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from meshnode.cluster.security.keyfile import KeyFile, make_key, save_keys
+from tests.acceptance.browser.dashboard import visit
 from tests.acceptance.job_scripts import with_signal
 from tests.docs import readme_tour
 from tests.e2e.conftest import cluster  # noqa: F401 - fixture
@@ -61,7 +62,7 @@ def test_a_gepa_job_shows_its_log_scores_prompts_requests_and_files(vendor, clus
     options += ("--score", "score.json:test")
     cluster.meshnode("submit", *options, str(project / "job.py"), "gepa", "250", "1")
 
-    page.goto(f"http://{viewer.http}/runs")
+    visit(page, f"http://{viewer.http}/runs")
     expect(page.locator("#detached")).to_contain_text(re.compile(r"1 response · spent \$0\.0"))
     expect(page.locator("#run-rows")).to_contain_text("job, running")
     page.locator("#run-rows").get_by_role("link", name="job.py gepa 250 1").click()
@@ -97,7 +98,7 @@ def test_a_gepa_job_shows_its_log_scores_prompts_requests_and_files(vendor, clus
     assert page.evaluate("document.documentElement.scrollWidth") == 375
     assert not page.locator("main img, dialog img").count()
     expect(page.locator("#difference")).to_be_hidden()
-    page.goto(f"http://{viewer.http}/")
+    visit(page, f"http://{viewer.http}/")
     expect(page.locator("#recent-rows tr")).to_contain_text(re.compile(rf"job.py.*tuning.*done{best}\$0\.\d"))
     assert not complaints
 
@@ -136,7 +137,7 @@ def test_a_job_that_diverges_shows_its_first_new_request(vendor, cluster, page, 
     assert re.search(r"masked +1 of", waited.stdout)
     assert f"-messages[0].content: Say first\n+messages[0].content: Say {MARKUP}" in waited.stderr
 
-    page.goto(f"http://{host.http}/runs")
+    visit(page, f"http://{host.http}/runs")
     page.locator("#run-rows").get_by_role("link", name="onerror").click()
     expect(page.locator("#difference-text")).to_contain_text(f"+messages[0].content: Say {MARKUP}")
     expect(page.locator("#about-figures")).to_contain_text("with another time, id or folder1")
@@ -160,7 +161,7 @@ def test_a_job_leads_with_the_report_of_optimize_and_has_a_receipt(vendor, clust
     cluster.meshnode("runs", "wait", run_id, "--node", "host")
     report = cluster.json("runs", "show", run_id, "--node", "host")["score_history"]["result"]["report"]
 
-    page.goto(f"http://{host.http}/runs/{run_id}")
+    visit(page, f"http://{host.http}/runs/{run_id}")
     expect(page.locator("#about-figures")).to_contain_text(f"held-out score{report['held-out score']}")
     assert page.locator("#about-figures").text_content().startswith(next(iter(report)))
     expect(page.locator("#about-figures")).to_contain_text("cached tokens0 (0 %)served by flex0 %")
@@ -180,7 +181,7 @@ def test_a_job_is_resumed_and_cancelled_from_its_page_with_the_token(vendor, clu
     run_id = json.loads(cluster.meshnode("submit", "--json", *options).stdout)["run"]
     token = cluster.meshnode("dashboard", "--token", "--node", "host").stdout.split()[-1]
 
-    page.goto(f"http://{host.http}/runs/{run_id}")
+    visit(page, f"http://{host.http}/runs/{run_id}")
     expect(page.locator("#about-state")).to_have_text("paused")
     expect(page.locator("#about-state")).to_have_attribute("data-state", "paused")
     assert page.locator("#about-figures dt").all_text_contents()[:3] == ["result", "spent", "budget"]
@@ -212,8 +213,8 @@ def test_a_job_is_resumed_and_cancelled_from_its_page_with_the_token(vendor, clu
 def test_a_sign_in_link_works_once(cluster, page):  # noqa: F811
     from playwright.sync_api import expect
 
-    cluster.start("host", app=None, arguments=("--http-read", "token"))
-    link = cluster.meshnode("dashboard", "--sign-in", "--node", "host").stdout.strip()
+    cluster.start("host", app=None)
+    link = cluster.meshnode("dashboard", "--node", "host").stdout.strip()
     cluster.meshnode("vars", "register", "level", "int", "1", "--node", "host")
     page.goto(link)
     expect(page.get_by_role("button", name="Sign out")).to_be_visible()
@@ -235,7 +236,7 @@ def test_signing_in_with_the_token_allows_changes_until_the_node_has_another(clu
         page.fill("#editor-value", value)
         page.get_by_role("button", name="Set for all nodes").click()
 
-    host = cluster.start("host", app=None, arguments=("--http-read", "token", "--page-edits"))
+    host = cluster.start("host", app=None, arguments=("--page-edits",))
     cluster.meshnode("vars", "register", "level", "int", "1", "--node", "host")
     token = cluster.meshnode("dashboard", "--token", "--node", "host").stdout.split()[-1]
     page.goto(f"http://{host.http}/runs")
@@ -265,7 +266,7 @@ def test_an_edit_keeps_large_integers_floats_and_the_order_of_keys(cluster, page
 
     host, text = cluster.start("host", app=None, arguments=("--page-edits",)), '{"b":1,"10":2.0,"2":9007199254740993}'
     cluster.meshnode("vars", "register", "rules", "dict", text, "--node", "host")
-    page.goto(f"http://{host.http}/mesh")
+    visit(page, f"http://{host.http}/mesh")
     expect(page.locator("#variables")).to_contain_text(text)
     page.get_by_role("button", name="Edit rules").click()
     page.fill("#editor-value", page.input_value("#editor-value").replace(":1,", ":5,"))

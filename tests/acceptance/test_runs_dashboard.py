@@ -8,6 +8,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import pytest
 
+from tests.acceptance.browser.dashboard import visit
 from tests.e2e.conftest import cluster  # noqa: F401 - fixture
 
 APP = "tests.acceptance.labeling_app:app"
@@ -60,7 +61,7 @@ def test_run_is_watched_and_cancelled_from_another_node(model, cluster, page, co
     assert submitted["copies"] == ["a"]
 
     panel = page.locator("#detached")
-    page.goto(f"http://{viewer.http}/")
+    visit(page, f"http://{viewer.http}/")
     expect(panel).to_contain_text(re.compile(r"[1-9]\d* of 20,000 rows · about .+ left · spent \$0\.\d+ · budget \$50"))
     panel.get_by_role("link", name="label: nightly").click()
     expect(page.locator("#grid .one").first).to_contain_text("review 0")
@@ -68,7 +69,7 @@ def test_run_is_watched_and_cancelled_from_another_node(model, cluster, page, co
     for _ in range(3):
         expect(page.locator("#about-figures")).not_to_have_text(page.locator("#about-figures").text_content())
     page.unroute_all(behavior="ignoreErrors")
-    page.goto(f"http://{viewer.http}/runs")
+    visit(page, f"http://{viewer.http}/runs")
     model.status = 500
     expect(panel).to_contain_text("waiting out an outage")
     model.status = 200

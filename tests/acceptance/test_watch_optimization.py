@@ -9,6 +9,7 @@ from contextlib import contextmanager
 
 import pytest
 
+from tests.acceptance.browser.dashboard import visit
 from tests.acceptance.browser.held_dictionary import HeldDictionary
 from tests.e2e.conftest import Cluster
 from tests.meshnode.optimization.reflective.model import words
@@ -86,7 +87,7 @@ def test_a_detached_gepa_run_shows_a_diff_for_each_predictor(cluster, model, pag
 
     options = ("--metric", "by_step", "--strategy", "gepa", "--detach")
     run = cluster.json(*optimize(cluster, "two_predictors", *options))["run"]
-    page.goto(f"http://{cluster.nodes[0].http}/runs/{run}")
+    visit(page, f"http://{cluster.nodes[0].http}/runs/{run}")
     with in_terminal(cluster, "runs", "wait", run) as shows:
         shows("testing", "best score against dollars spent", "shorten: ", "[-Define it-]")
         status = cluster.meshnode("runs", "status", run).stdout
@@ -108,7 +109,7 @@ def test_an_attached_run_shows_its_models_and_their_cost(cluster, model, page, c
     with in_terminal(cluster, *optimize(cluster, "plain", *options)) as shows:
         shows("testing", "dropped", "USD/1,000", "small", "big", "{+word0 means sense0.")
         model.gates["unseen"].set()
-    page.goto(f"http://{cluster.nodes[0].http}/runs/last")
+    visit(page, f"http://{cluster.nodes[0].http}/runs/last")
     expect(page.locator("#trial-rows [data-status=best]")).to_contain_text("$1.00")
     expect(page.locator("#trial-rows [data-status=best]")).to_contain_text("small")
     page.locator("#models-chart").get_by_role("link", name="big, trial").first.click()

@@ -29,7 +29,7 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any, BinaryIO, NoReturn, Protocol
 
-from tests.support import forked_workers
+from tests.support import forked_workers, node_tokens
 from tests.support.node_logs import NODE_LOGS
 
 ROOT = Path(__file__).parents[2]
@@ -123,6 +123,7 @@ class Commands:
         namespace: str | None = None,
     ) -> Command:
         """Start `meshnode ARGUMENTS…`, optionally in a named network namespace."""
+        node_tokens.remember(env)
         request = {"arguments": arguments, "env": dict(env), "cwd": str(cwd), "namespace": namespace}
         line = json.dumps(request).encode() + b"\n"
         log_offset = os.fstat(err.fileno()).st_size

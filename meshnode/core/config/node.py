@@ -136,9 +136,8 @@ class Config(BaseSettings):
     data_dir: Annotated[Path | None, Flag("DIR")] = Field(
         None, description="The directory for identity and state. Without it, each start is a new node."
     )
-    key_file: Annotated[Path | None, Flag("FILE", "--mesh-key")] = Field(
-        None,
-        description="The mesh's key, from `meshnode keygen`. Without it, `up` makes one and `start` uses loopback.",
+    key_file: Annotated[Path | None, Flag("FILE", "--mesh-key"), Unset("on loopback, your Unix user's key")] = Field(
+        None, description="The mesh's key, from `meshnode keygen`. Without it, `up` makes one."
     )
     certificate_file: Annotated[
         Path | None, Flag("FILE", "--certificate"), Unset("identity.cert in the data directory")
@@ -147,7 +146,7 @@ class Config(BaseSettings):
         0,
         ge=0,
         le=2,
-        description="Disable encryption, even with a key. A non-loopback address needs level 2: pass the flag twice.",
+        description="Use no key, so that anyone can join. A non-loopback address needs level 2: pass the flag twice.",
     )
     voters: int = Field(5, ge=1, le=15, description="How many nodes vote on shared state; it must be odd.")
     voter: Annotated[Literal["auto", "always", "never"], Flag()] = Field(
@@ -181,11 +180,10 @@ class Config(BaseSettings):
         False, description="Accept no connections, and use one TCP port of a member as a relay."
     )
     http: bool = Field(True, description="Serve the dashboard, health checks, metrics and the model gateway.")
-    http_bind: Annotated[str, Flag("ADDR")] = Field(
-        "127.0.0.1", min_length=1, description="The HTTP listen address. Beyond loopback, also make reads need a token."
-    )
+    http_bind: Annotated[str, Flag("ADDR")] = Field("127.0.0.1", min_length=1, description="The HTTP listen address.")
     http_read: Annotated[Literal["open", "token"], Flag()] = Field(
-        "open", description="With token, reads over HTTP need the node token or a personal key with read access."
+        "token",
+        description="Unless open, reads over HTTP need the node token or a personal key with read access.",
     )
     http_hosts: Annotated[tuple[str, ...], Flag("NAME", "--http-host")] = Field(
         (), description="Further host names that requests without a credential may use, such as a browser's."

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import hmac
 import socket
 from contextlib import AsyncExitStack
 
 from consensus.machines.api_keys import ApiKeys
 from meshnode.core.config.node import Config
+from meshnode.core.node_identity import Identity
 from meshnode.core.text.redaction import register_secret
 from meshnode.errors import Closed
 from meshnode.gateway.api_key import SharedKey, new_key
@@ -43,7 +45,9 @@ class NodeHttp:
             http = f"127.0.0.1:{self._worker_listener.getsockname()[1]}"
         return GatewayAddress.at(http, self._internal_key)
 
-    async def serve(self, node: ServedNode, listener: socket.socket, token: str, stack: AsyncExitStack) -> None:
+    async def serve(
+        self, node: ServedNode, listener: socket.socket, token: str, identity: Identity, stack: AsyncExitStack
+    ) -> None:
         """Start the servers, and register their cleanup on `stack`."""
         keys = GatewayKeys(self._internal_key, self.shared_key.current, lambda: _personal_keys(node))
         models = ResponseOwners(node.models, node.mesh)
@@ -54,6 +58,7 @@ class NodeHttp:
             gateway=_gateway(node, models, keys),
             origins=node.config.model_origins,
             extra_routes=ADVICE_ROUTES,
+            session_key=None if node.config.token_file else hmac.digest(identity.secret, b"sessions", "sha256"),
         )
         servers = [HttpServer(app, listener, None if self.tls is None else self.tls.context)]
         if self._worker_listener is not None:

@@ -124,7 +124,7 @@ class Node(CoreNode):
         self.active_evaluations.publish(self.mesh.live)
         if self._parts.http_listener is not None and self._http is not None:
             register_status_handlers(self)
-            await self._http.serve(self, self._parts.http_listener, self.token, core.stack)
+            await self._http.serve(self, self._parts.http_listener, self.token, self.identity, core.stack)
 
     async def _join(self) -> None:
         await super()._join()

@@ -43,29 +43,20 @@ async function checkSession() {
     const response = await fetch("/sign-in");
     if (response.status === 401) showSignIn();
     if (!response.ok) return;
-    const session = await response.json();
-    if (session.hides_local_runs) offerSignIn();
-    showSignOut(session.actor);
+    showSignOut((await response.json()).actor);
   } catch {
     // Each page reports an unreachable node itself.
   }
 }
 
-function offerSignIn() {
-  const title = "Sign in with the node's token to also see this machine's runs from outside the mesh";
-  const button = make("button", { id: "offer-sign-in", type: "button", class: "quiet", title }, "Sign in");
-  button.addEventListener("click", () => showSignIn({ isOptional: true }));
-  $("theme").before(button);
-}
-
-function showSignIn({ isOptional = false } = {}) {
+function showSignIn() {
   if ($("sign-in")) return;
   const field = make("input", { id: "sign-in-key", type: "password", autocomplete: "current-password", required: "" });
   const error = make("p", { id: "sign-in-error", class: "error", role: "alert" });
   const form = make("form", {},
     make("h3", { id: "sign-in-title" }, "Sign in"),
     make("label", {}, "API key or token ", field),
-    make("p", { class: "aside" }, "Use a personal API key with read access, or the token that ", make("code", {}, "meshnode dashboard --token"), " prints. With ", make("code", {}, "--sign-in"), ", it prints a link instead. Only the token also allows changes."),
+    make("p", { class: "aside" }, "On the node's machine, ", make("code", {}, "meshnode dashboard"), " prints a link that signs you in. Or enter a personal API key with read access, or the token that ", make("code", {}, "meshnode dashboard --token"), " prints. Only the token also allows changes."),
     error,
     make("div", { class: "buttons" }, make("button", { type: "submit" }, "Sign in")));
   form.addEventListener("submit", async (event) => {
@@ -73,8 +64,8 @@ function showSignIn({ isOptional = false } = {}) {
     setText(error, await signIn(field.value.trim()));
   });
   const dialog = make("dialog", { id: "sign-in", "aria-labelledby": "sign-in-title" }, form);
-  dialog.addEventListener("close", () => (isOptional ? dialog.remove() : dialog.showModal()));
-  if (!isOptional) for (const content of document.querySelectorAll("main, footer, .where, #trouble, #link, #sign-out")) content.style.display = "none";
+  dialog.addEventListener("close", () => dialog.showModal());
+  for (const content of document.querySelectorAll("main, footer, .where, #trouble, #link, #sign-out")) content.style.display = "none";
   document.body.append(dialog);
   dialog.showModal();
 }

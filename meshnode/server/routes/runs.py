@@ -30,13 +30,13 @@ from meshnode.core.server_audit import audit_on_server
 from meshnode.detached.status import node_name
 from meshnode.evaluation.active_runs import wait_for_end
 from meshnode.gateway.http.request_body import parse_body
-from meshnode.server.machine_owner import is_from_owner
 from meshnode.server.mesh_runs import MeshRuns
 from meshnode.server.node_protocol import ServedNode
 from meshnode.server.responses import json_response
 
 END_WAIT_S = 2.0
 MAX_BODY_BYTES = 128 << 10
+_PROXY_HEADERS = ("forwarded", "x-forwarded-for", "x-forwarded-host", "x-real-ip", "via")
 
 
 class _PrunedRuns(msgspec.Struct, forbid_unknown_fields=True):
@@ -67,7 +67,7 @@ class RunRoutes:
 
     async def newest(self, request: Request) -> Response:
         """List the newest runs of the mesh."""
-        runs = await self._runs_for(request)
+        runs = self._runs_for(request)
         params = dict(request.query_params)
         only = params.pop("from").split(",") if "from" in params else None
         return json_response(await runs.newest(params, only))
@@ -76,7 +76,7 @@ class RunRoutes:
         return json_response({"ended": await wait_for_end(self._mesh.live, request.path_params["run"], END_WAIT_S)})
 
     async def _resolve(self, request: Request) -> Response:
-        runs = await self._runs_for(request)
+        runs = self._runs_for(request)
         run, form, record, copy = await runs.identify(request.path_params["run"])
         more: dict[str, object] = {} if record is None else {"by": record.spec.by}
         if copy is not None and "copy" in request.query_params:
@@ -84,7 +84,7 @@ class RunRoutes:
         return json_response({"run": run, "detached": record is not None, "form": form, **more})
 
     async def _discard(self, request: Request) -> Response:
-        run = await (await self._runs_for(request)).discard_upload(request.path_params["run"])
+        run = await self._runs_for(request).discard_upload(request.path_params["run"])
         return json_response({"run": run, "status": "deleted"})
 
     async def _audit_pruned(self, request: Request) -> Response:
@@ -96,11 +96,23 @@ class RunRoutes:
     def _handler(self, query: str) -> Callable[[Request], Awaitable[Response]]:
         async def handle(request: Request) -> Response:
             params = {**request.query_params, **request.path_params}
-            runs, node = await self._runs_for(request), params.pop("node", "")
+            runs, node = self._runs_for(request), params.pop("node", "")
             result = await (runs.compare(params, node) if query == "beside" else runs.query(query, params, node))
             return Response(result, media_type="application/json")
 
         return handle
 
-    async def _runs_for(self, request: Request) -> MeshRuns:
-        return self._local if await is_from_owner(request) else self._remote
+    def _runs_for(self, request: Request) -> MeshRuns:
+        return self._local if _is_from_owner(request) else self._remote
+
+
+def _is_from_owner(request: Request) -> bool:
+    """Return whether a request may see the runs that this machine's user made outside the mesh.
+
+    Nodes can share a token, so the request must also come from this machine, and not through a proxy.
+    """
+    if request.user is None or not request.user.is_operator or any(map(request.headers.get, _PROXY_HEADERS)):
+        return False
+    client = request.scope.get("client")
+    server = request.scope.get("server")
+    return bool(client and server and client[0] in (server[0], "127.0.0.1", "::1"))

@@ -8,16 +8,12 @@ from starlette.routing import Route
 
 from meshnode.server.access_rules import AccessRoute
 from meshnode.server.credentials import LINK_LIFETIME_S, SESSION_LIFETIME_S, Credentials, session_cookie_name
-from meshnode.server.machine_owner import is_from_owner, is_from_this_machine
 from meshnode.server.responses import json_response
 
 
 async def get_identity(request: Request) -> Response:
-    """Return the sender's identity, or null for an anonymous reader, and whether a sign-in would show more runs."""
-    if request.user is not None:
-        return json_response({"actor": request.user.actor})
-    hides_runs = is_from_this_machine(request) and not await is_from_owner(request)
-    return json_response({"actor": None, **({"hides_local_runs": True} if hides_runs else {})})
+    """Return the sender's identity, or null for an anonymous reader."""
+    return json_response({"actor": None if request.user is None else request.user.actor})
 
 
 async def sign_in(request: Request) -> Response:

@@ -5,10 +5,12 @@ from __future__ import annotations
 import os
 import shutil
 from typing import TYPE_CHECKING, Any
+from urllib.parse import urlsplit
 
 import pytest
 
 from tests.e2e.conftest import RunningNode
+from tests.support.node_tokens import authorization
 
 if TYPE_CHECKING:
     from playwright.sync_api import Page
@@ -29,8 +31,16 @@ def chromium() -> str:
     return path
 
 
+def visit(page: Page, url: str, token: str | None = None) -> None:
+    """Sign in as the link of `meshnode dashboard` does, and open a page. token: that of a node in this process."""
+    address = urlsplit(url).netloc
+    headers = {"Authorization": f"Bearer {token}"} if token else authorization(address)
+    assert page.request.post(f"http://{address}/sign-in", headers=headers).ok
+    page.goto(url)
+
+
 def open_dashboard(page: Page, node: RunningNode, path: str = "/mesh") -> None:
-    page.goto(f"http://{node.http}{path}")
+    visit(page, f"http://{node.http}{path}")
     page.wait_for_selector("#link[data-state=live]", timeout=PATIENCE_MS)
 
 

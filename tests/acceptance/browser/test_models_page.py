@@ -13,6 +13,7 @@ import pytest
 
 from meshnode import Config
 from meshnode.node.blocking.client import BlockingMesh
+from tests.acceptance.browser.dashboard import visit
 from tests.e2e.conftest import PATIENCE_S, wait_until
 from tests.meshnode.models.stub import RecordedRequest, Stub, Write, streamed
 from tests.support.commands import COMMANDS, ROOT
@@ -90,7 +91,7 @@ def test_a_model_is_tried_from_the_page(
     key = node.model_key
     assert key
     page.set_viewport_size({"width": 375, "height": 800})
-    page.goto(f"http://{node.ready['http']}/")
+    visit(page, f"http://{node.ready['http']}/", node.token)
     row = page.locator("#model-rows tr")
     expect(row).to_contain_text("with-model")
     expect(row).to_contain_text("0/4")
@@ -98,7 +99,7 @@ def test_a_model_is_tried_from_the_page(
     assert key not in page.content()
 
     graph = page.context.browser.new_page(reduced_motion="reduce")
-    graph.goto(f"http://{node.ready['http']}/mesh")
+    visit(graph, f"http://{node.ready['http']}/mesh", node.token)
     page.fill("#ask-question", "Why is the sky blue?")
     page.fill("#ask-key", key)
     page.focus("#ask-question")

@@ -18,6 +18,7 @@ from meshnode.evaluation.stored_row import to_finished
 from meshnode.storage import open_runs
 from meshnode.storage.run_owner import OWNER_KEY
 from meshnode.storage.runs import Finished
+from tests.acceptance.browser.dashboard import visit
 from tests.acceptance.browser.distracted_app import app as distracted_app
 from tests.acceptance.browser.held_dictionary import HeldDictionary
 from tests.compatibility.releases import HERE
@@ -96,7 +97,7 @@ def rows(page):
 def test_rows_are_found_opened_and_read_as_text(address, page, complaints):
     from playwright.sync_api import expect
 
-    page.goto(f"{address}/runs")
+    visit(page, f"{address}/runs")
     page.get_by_role("link", name="qa").first.click()
     expect(page.locator("#about-figures")).to_contain_text("70.0")
     expect(rows(page).first).to_contain_text("what is 0?")
@@ -125,7 +126,7 @@ def test_rows_are_found_opened_and_read_as_text(address, page, complaints):
 def test_interrupted_run_shows_how_to_resume(address, page, complaints):
     from playwright.sync_api import expect
 
-    page.goto(f"{address}/runs")
+    visit(page, f"{address}/runs")
     expect(page.get_by_role("row").filter(has_text="killed")).to_contain_text("interrupted")
     page.get_by_role("link", name="killed").click()
     expect(page.locator("#about-state")).to_have_text("interrupted")
@@ -136,7 +137,7 @@ def test_interrupted_run_shows_how_to_resume(address, page, complaints):
 def test_comparison_reports_a_significant_difference(address, page, complaints):
     from playwright.sync_api import expect
 
-    page.goto(f"{address}/runs")
+    visit(page, f"{address}/runs")
     compare = page.get_by_role("button", name="Compare two")
     color = "one => getComputedStyle(one).backgroundColor"
     disabled = compare.evaluate(color)
@@ -167,16 +168,16 @@ def test_incomparable_runs_get_no_verdict(address, page, complaints):
         ("first", "judged", "program (qa and judge) and metric (exact and f1), so their scores can't be compared"),
         ("judged", "other-data", "differ in data (no examples in common)"),
     ):
-        page.goto(f"{address}/runs/{before}/beside/{after}")
+        visit(page, f"{address}/runs/{before}/beside/{after}")
         expect(page.locator("#versus-why")).to_contain_text(reason)
         expect(page.locator("#versus-said")).to_have_text("can't be compared")
         expect(page.locator("#versus-figures")).not_to_contain_text("difference")
         for hidden in ("#versus-chart", "#versus-changed", "#rows"):
             expect(page.locator(hidden)).to_be_hidden()
         expect(page.locator("footer")).to_contain_text(f"meshnode runs diff {before} {after}")
-    page.goto(f"{address}/runs/first/beside/judged")
+    visit(page, f"{address}/runs/first/beside/judged")
     expect(page.locator("#versus-diff")).not_to_contain_text("both runs had the same state")
-    page.goto(f"{address}/runs/judged/beside/judged-again")
+    visit(page, f"{address}/runs/judged/beside/judged-again")
     expect(page.locator("#versus-changed")).to_have_text("No rows changed.")
     expect(page.locator("#versus-diff")).to_contain_text("both runs had the same state")
     expect(page.locator("#rows")).to_be_hidden()
@@ -187,7 +188,7 @@ def test_runs_and_charts_are_legible_on_a_phone(address, page, complaints):
     from playwright.sync_api import expect
 
     page.set_viewport_size({"width": 390, "height": 800})
-    page.goto(f"{address}/runs")
+    visit(page, f"{address}/runs")
     shown = page.locator("#run-rows tr", has_text="judged-again")
     for text in ("judge", "0.00", "f1", " ago", "node-1", "judged-again"):
         part = shown.get_by_text(text).first
@@ -198,7 +199,7 @@ def test_runs_and_charts_are_legible_on_a_phone(address, page, complaints):
     assert page.evaluate("document.documentElement.scrollWidth") == 390
     optimization = page.locator("#run-rows tr", has_text="optimization").get_by_role("link").get_attribute("href")
     for path, chart in (("/runs/first/beside/second", "#versus-chart"), (optimization, "#course-chart")):
-        page.goto(f"{address}{path}")
+        visit(page, f"{address}{path}")
         texts = page.locator(f"{chart} text")
         expect(texts.nth(2)).to_be_visible()  # all labels are drawn together
         assert all(one.bounding_box()["height"] > 10 for one in texts.all())
@@ -209,7 +210,7 @@ def test_phone_layout_shows_expected_answers(address, page, complaints):
     from playwright.sync_api import expect
 
     page.set_viewport_size({"width": 390, "height": 800})
-    page.goto(f"{address}/runs/second")
+    visit(page, f"{address}/runs/second")
     page.get_by_label("Order").select_option("worst")
     expect(rows(page).first).to_contain_text("what is 70?")
     expect(rows(page).first.locator(".wanted")).to_have_text("70")
@@ -227,10 +228,10 @@ def test_run_from_the_first_release_renders_on_a_phone(address, page, complaints
     from playwright.sync_api import expect
 
     page.set_viewport_size({"width": 375, "height": 800})
-    page.goto(f"{address}/runs/old")
+    visit(page, f"{address}/runs/old")
     expect(rows(page)).to_contain_text("forty-two")
     assert page.evaluate("document.documentElement.scrollWidth") == 375
-    page.goto(f"{address}/runs/missing")
+    visit(page, f"{address}/runs/missing")
     expect(page.locator("#trouble")).to_contain_text("no run 'missing'; recent runs: killed, old, ")
     assert [one for one in complaints if "404" not in one and "400" not in one] == []
 
@@ -238,7 +239,7 @@ def test_run_from_the_first_release_renders_on_a_phone(address, page, complaints
 def test_an_optimization_shows_its_trials_and_each_ones_state(address, page, complaints):
     from playwright.sync_api import expect
 
-    page.goto(f"{address}/runs")
+    visit(page, f"{address}/runs")
     page.locator("tr", has_text="optimization").get_by_role("link").click()
     expect(page.locator("#trial-rows tr")).to_have_count(4)
     expect(rows(page)).to_have_count(2)
@@ -266,7 +267,7 @@ def test_an_optimization_is_shown_while_it_runs(address, folder, page, complaint
         try:
             running = pool.submit(mesh.optimize, "plain", words(24, kinds=2), **options)
             wait_until(lambda: run_ids or (running.done() and running.result()), "the run")
-            page.goto(f"{address}/runs/{run_ids[0]}")
+            visit(page, f"{address}/runs/{run_ids[0]}")
             figures, candidates = page.locator("#about-figures"), page.locator("#trial-rows")
             expect(candidates.locator("[data-status=running]").first).to_be_visible()
             expect(candidates.locator("[data-status=best]")).to_contain_text("50.00")
@@ -301,7 +302,7 @@ def test_a_selection_shows_its_demos_and_the_rows_with_and_without_them(address,
     examples = [{"question": f"{MARKUP} case {number}", "answer": "yes"} for number in range(60)]
     with meshnode.connect(app=distracted_app) as mesh:
         chosen = mesh.demos.select("qa", examples, k=2, runs=16, store=f"sqlite:///{folder}/runs.db")
-    page.goto(f"{address}/runs/{chosen.run}")
+    visit(page, f"{address}/runs/{chosen.run}")
     expect(page.get_by_text("The program scored better without demos: 100.00 against 0.00.").first).to_be_visible()
     expect(page.locator("#about-figures div").first).to_have_text(re.compile(r"held-out score, on \d+ examples0.00"))
     demos = page.locator("#demo-list li")
@@ -320,7 +321,7 @@ def test_a_selection_leads_with_its_held_out_score_and_plots_its_sizes(address, 
 
     with closing(open_runs(f"sqlite:///{folder}/runs.db")) as store:
         store.create_run("triage", kind="selection", settings={"metric": "exact"}, run_id="sized")
-        page.goto(f"{address}/runs/sized")
+        visit(page, f"{address}/runs/sized")
         figures = page.locator("#about-figures div")
         expect(figures.first).to_have_text("held-out scorenot measured yet")
         expect(page).to_have_title("sized · meshnode")
@@ -347,10 +348,10 @@ def test_a_run_whose_rows_all_failed_is_not_shown_as_done(address, folder, page,
             store.create_run(name, settings={"metric": "exact"}, run_id=name)
             store.end_run(name, "done", {"score": 0.0, "examples": 3, "failed": failed, "seconds": 1.0})
     for path, table in (("/", "#recent-rows"), ("/runs", "#run-rows")):
-        page.goto(address + path)
+        visit(page, address + path)
         expect(page.locator(f"{table} tr", has_text="some-failed").locator("[data-state=alive]")).to_have_text("done")
         failed = page.locator(f"{table} tr", has_text="all-failed").locator("[data-state=dead]")
         expect(failed).to_have_text("all rows failed")
-    page.goto(f"{address}/runs/all-failed")
+    visit(page, f"{address}/runs/all-failed")
     expect(page.locator("#about-state[data-state=bad]")).to_have_text("all rows failed")
     assert complaints == []

@@ -14,6 +14,7 @@ import httpx
 import pytest
 
 from tests.e2e.conftest import PATIENCE_S, Cluster, RunningNode
+from tests.support.node_tokens import authorization
 from tests.support.waiting import wait_until
 
 LARGE = "x" * 30_000
@@ -99,7 +100,7 @@ def test_full_disk_stops_the_node_with_a_clear_error_and_loses_no_acknowledged_w
 
         (small_disk / "ballast").unlink()
         third = start(cluster, "node-3", small_disk / "data", first.seed)
-        seen = httpx.Client(base_url=f"http://{third.http}", timeout=PATIENCE_S)
+        seen = httpx.Client(base_url=f"http://{third.http}", headers=authorization(third.http), timeout=PATIENCE_S)
         with seen:
 
             def caught_up() -> bool:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import NamedTuple
@@ -12,6 +13,7 @@ import pytest
 from meshnode import Config
 from meshnode.models.gateway_address import GatewayAddress
 from meshnode.node import Node
+from tests.e2e.conftest import get
 from tests.meshnode.models.stub import Stub, chunk, completion, events, whole
 
 CHAT = {"model": "m", "messages": [{"role": "user", "content": "hi"}]}
@@ -105,5 +107,5 @@ async def test_usage_of_a_failed_response_counts_as_spend(gateway: Gateway) -> N
     stub.answer_by(whole(200, failure), events(failure), whole(200, {"error": failure["error"]}))
     for stream in (False, True, False):
         assert (await client.post("chat/completions", json={**CHAT, "stream": stream})).status_code == 400
-    (spent,) = (await client.get(client.base_url.join("/models/spent"))).json()
+    (spent,) = await asyncio.to_thread(get, gateway.node.ready["http"], "/models/spent", gateway.node.token)
     assert spent["calls"] == 2

@@ -110,7 +110,7 @@ class StandIn:
         self.serving = True
         self.phase: Literal["joining", "serving", "leaving"] = "serving"
         self.failure: Exception | None = None
-        self.config = Config(name="node-a", port=0)
+        self.config = Config(name="node-a", port=0, http_read="open")
         self.left = asyncio.Event()
         self.called: list[tuple[str, str, Any, float | None]] = []
         self.evaluated: list[dict[str, Any]] = []

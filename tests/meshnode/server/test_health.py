@@ -62,7 +62,10 @@ async def test_health_and_metrics_report_priced_model_usage() -> None:
         config = Config(port=0, models=models, workers=1, gossip_profile="local")
         async with Node(config, app=load_app("tests.meshnode.models.programs:app")) as node:
             await node.evaluate("waits", [{"question": "Hi", "answer": "hello"}], metric="exact")
-            async with httpx.AsyncClient(base_url=f"http://{node.ready['http']}", timeout=30) as client:
+            headers = {"Authorization": f"Bearer {node.token}"}
+            async with httpx.AsyncClient(
+                base_url=f"http://{node.ready['http']}", headers=headers, timeout=30
+            ) as client:
                 (model_status,) = (
                     (await client.get("/health")).raise_for_status().json()["components"]["model"]["models"]
                 )

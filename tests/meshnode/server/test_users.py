@@ -237,13 +237,9 @@ async def test_loopback_does_not_make_a_client_the_owner(
         headers = {"host": host, **({"authorization": f"Bearer {key}"} if key else {})}
         return run in (await team.client.get(f"http://{node.ready['http']}/data/runs", headers=headers)).text
 
-    async def is_offered_sign_in() -> bool:
-        return "hides_local_runs" in (await team.client.get(f"http://{node.ready['http']}/sign-in")).text
-
     await until(lambda: node.mesh.state.freshness.is_known)
-    assert await sees(None, "localhost") == (http_read == "open"), "a single user's dashboard"
+    assert not await sees(None, "localhost")
     assert not await sees(None, "llm.example.com")
-    assert not await is_offered_sign_in()
     if sys.platform == "linux" and os.geteuid() == 0:
         response = await get_as_nobody(node.ready["http"], "/data/runs")
         assert response.startswith(b"HTTP/1.1 200" if http_read == "open" else b"HTTP/1.1 401")
@@ -253,7 +249,6 @@ async def test_loopback_does_not_make_a_client_the_owner(
     assert await sees(node.token, "localhost")
     for key, host in ((reader, "localhost"), (reader, "llm.example.com"), (None, "localhost")):
         assert not await sees(key, host)
-    assert await is_offered_sign_in() == (http_read == "open")
 
 
 async def test_a_revocation_names_the_nodes_that_it_could_not_reach(team: Users) -> None:

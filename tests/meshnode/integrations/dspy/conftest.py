@@ -4,17 +4,16 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
-import json
 import os
 import shutil
 import tempfile
-import urllib.request
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from tests.e2e.conftest import get
 from tests.meshnode.integrations.dspy.vendor import Vendor
 
 # Must precede any DSPy import: isolates its cache and prevents price downloads.
@@ -82,8 +81,7 @@ def launch_node(cluster: Cluster, name: str, *seeds: str, port: str = "0", more:
 
 def told_by(node: RunningNode, component: str) -> dict[str, Any]:
     """Return a node's status for one component."""
-    with urllib.request.urlopen(f"http://{node.http}/health") as response:
-        health = json.load(response)
+    health = get(node.http, "/health")
     found: dict[str, Any] = health["components"][component]
     return found
 
