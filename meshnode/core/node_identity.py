@@ -17,11 +17,11 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey,
 
 from meshnode.core.host.atomic_files import write_atomic
 from meshnode.core.host.directory_lock import refuse_if_in_use
+from meshnode.core.host.saved_mesh import MESH_FILE as MESH_FILE
 from meshnode.errors import ConfigError
 
 # Metadata files in the data directory.
 KEY_FILE = "identity.key"
-MESH_FILE = "mesh_id"
 FOUNDING_FILE = "founding"
 PEERS_FILE = "peers.json"
 REVOKED_FILE = "revoked"

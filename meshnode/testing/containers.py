@@ -1,8 +1,10 @@
 """Runs a local cluster as containers on one Docker network, using the `docker` command.
 
-Docker holds all the state: each resource carries the project's label, and `down` removes exactly those, including
-volumes. A mesh beyond loopback needs a key, so `up` generates one and copies it into each container, readable only by
-the node. The key is never left in an image, the environment or a host file.
+Docker holds all the state: each resource carries the project's label, and `down` acts on exactly those. It sets the
+containers aside under other names, and `up` creates new ones on their volumes.
+
+A mesh beyond loopback needs a key, so `up` generates one and copies it into each container, readable only by the node.
+The key is never left in an image, the environment or a host file.
 """
 
 from __future__ import annotations
@@ -35,9 +37,9 @@ _KEY_DIRECTORY, _KEY_NAME = "/etc/meshnode", "mesh.key"  # as docker/Dockerfile 
 SETTINGS = {
     "MESHNODE_KEY_FILE": f"{_KEY_DIRECTORY}/{_KEY_NAME}",
     "MESHNODE_HTTP_BIND": "0.0.0.0",  # published on this machine's loopback address only
-    "MESHNODE_HTTP_READ": "token",
 }
 _USER = 10001
+_ASIDE = "-down"  # ends the name of a container that only holds data
 _FORCED = 137  # the exit code of SIGKILL
 
 
@@ -78,12 +80,15 @@ def up(
     with _locked():
         check_image(image)
         before = {node["name"]: node for node in status(project)}
+        aside = {node["name"]: node for node in _containers(project) if node["container"].endswith(_ASIDE)}
+        if not before:  # with fewer nodes than it had, it might lack a quorum
+            count = max(count, len(aside))
         running = {name for name, node in before.items() if node["state"] == "running"}
         stopped = [name for name in before if name not in running]
         fresh = [name for number in range(1, count + 1) if (name := f"node-{number}") not in before]
         started = (stopped + fresh)[: max(0, count - len(running))]
         _open_network(project)
-        key = _key_of(before.values())
+        key = _key_of([*before.values(), *aside.values()])
         seed = next((project.container(name) for name in before), None)
         for name in started:
             if name in before:
@@ -96,23 +101,28 @@ def up(
                     "MESHNODE_WORKERS": workers,
                     "MESHNODE_JOIN_TIMEOUT_S": int(READY_TIMEOUT_S),  # the seed is starting at the same time
                 }
-                _run(project, name, image, environment, key, published=port + 5 if port and seed is None else 0)
+                published = port + 5 if port and seed is None else 0
+                _run(project, name, image, environment, key, published=published, resumes=name in aside)
             seed = seed or project.container(name)
         for name in started:
             wait_ready(project, name, _is_ready)
         return status(project), len(started)
 
 
-def down(project: DockerProject) -> tuple[list[str], list[str]]:
-    """Remove the project's resources. Returns the names of the stopped nodes and of the killed ones."""
+def down(project: DockerProject, *, delete: bool) -> tuple[list[str], list[str]]:
+    """Stop the nodes, and delete their data if asked. Returns the names of the stopped and of the killed ones."""
     with _locked():
         nodes = status(project)
         running = [node for node in nodes if node["state"] == "running"]
         if running:
             docker("stop", "--time", str(STOP_TIMEOUT_S), *(node["container"] for node in running))
         exit_codes = {node["container"]: _inspect(node["container"])[0]["State"]["ExitCode"] for node in running}
-        if nodes:
-            docker("rm", "--force", "--volumes", *(node["container"] for node in nodes))
+        if delete:
+            for node in _containers(project):
+                docker("rm", "--force", "--volumes", node["container"])
+        else:
+            for node in nodes:
+                docker("rename", node["container"], node["container"] + _ASIDE)
         for network in docker("network", "ls", "--quiet", "--filter", f"label={project.label}").split():
             docker("network", "rm", network)
     names = [node["name"] for node in running]
@@ -121,6 +131,15 @@ def down(project: DockerProject) -> tuple[list[str], list[str]]:
 
 def status(project: DockerProject) -> list[dict[str, Any]]:
     """The nodes of a project, in the order of their numbers."""
+    return [node for node in _containers(project) if not node["container"].endswith(_ASIDE)]
+
+
+def has_data(project: DockerProject) -> bool:
+    """Return whether the project has containers, and so volumes."""
+    return bool(_containers(project))
+
+
+def _containers(project: DockerProject) -> list[dict[str, Any]]:
     ids = docker("ps", "--all", "--quiet", "--no-trunc", "--filter", f"label={project.label}").split()
     if not ids:
         return []
@@ -143,7 +162,14 @@ def _node_summary(found: dict[str, Any]) -> dict[str, Any]:
 
 
 def _run(
-    project: DockerProject, name: str, image: str, environment: dict[str, Any], key: bytes, *, published: int
+    project: DockerProject,
+    name: str,
+    image: str,
+    environment: dict[str, Any],
+    key: bytes,
+    *,
+    published: int,
+    resumes: bool,
 ) -> None:
     container = project.container(name)
     settings = {setting: value for setting, value in environment.items() if value is not None} | SETTINGS
@@ -154,6 +180,7 @@ def _run(
         *("--cap-drop", "ALL", "--security-opt", "no-new-privileges"),
         *(part for setting, value in settings.items() for part in ("--env", f"{setting}={value}")),
         *(("--volume", f"{Path.cwd()}:/app:ro") if settings.get("MESHNODE_APP") else ()),
+        *(("--volumes-from", container + _ASIDE) if resumes else ()),
     ]
     docker("create", *arguments, image)
     try:
@@ -162,8 +189,10 @@ def _run(
     except BaseException:
         # A container that never ran has no logs worth keeping.
         with contextlib.suppress(MeshError):
-            docker("rm", "--force", "--volumes", container)
+            docker("rm", "--force", *([] if resumes else ["--volumes"]), container)
         raise
+    if resumes:
+        docker("rm", container + _ASIDE)
 
 
 def wait_ready(project: DockerProject, name: str, is_ready: Callable[[str], bool]) -> None:

@@ -31,7 +31,7 @@ def test_the_readme_works_from_the_users_own_shell(engine, image, context, tmp_p
 
     _, up, join = IN_DOCKER.splitlines()
     with tempfile.TemporaryDirectory() as temporary, ExitStack() as stack:
-        stack.callback(in_checkout, f"docker/down; docker image rm {project}")
+        stack.callback(in_checkout, f"docker/down --delete; docker image rm {project}")
         printed = re.search(join.replace("TOKEN", r"\S+"), in_checkout(up))[0]
         published = [bound for one in left_of(engine, project)[0] for bound in one.ports.values() if bound]
         assert [one["HostIp"] for bound in published for one in bound] == ["127.0.0.1"] * 2

@@ -21,6 +21,7 @@ import pytest
 from tests.e2e.laptop import Laptop
 from tests.support.commands import COMMANDS, Process
 from tests.support.commands import ROOT as ROOT
+from tests.support.node_tokens import authorization
 from tests.support.waiting import have_voters, wait_until
 
 VOTERS = 5  # the default of the `voters` setting
@@ -28,11 +29,12 @@ PATIENCE_S = 200.0  # reached on failure only
 APP = "tests.e2e.app:app"
 
 
-def get(address: str, path: str) -> Any:
-    """Send a GET request to a node and return the parsed JSON."""
+def get(address: str, path: str, token: str | None = None) -> Any:
+    """Send a GET request to a node and return the parsed JSON. token: that of a node in this process."""
+    headers = {"Authorization": f"Bearer {token}"} if token else authorization(address)
     connection = http.client.HTTPConnection(address, timeout=PATIENCE_S)
     try:
-        connection.request("GET", path)
+        connection.request("GET", path, headers=headers)
         return json.loads(connection.getresponse().read())
     finally:
         connection.close()
@@ -253,4 +255,4 @@ def laptop(tmp_path):
     laptop = Laptop(tmp_path)
     yield laptop
     laptop("down", code=None)
-    laptop("cluster down")
+    laptop("cluster down --delete")

@@ -36,5 +36,9 @@ class Laptop:
         done = self.python(f"with meshnode.connect({arguments}) as mesh: print(*mesh.variables.all())")
         return done.stdout.split(), done.stderr
 
+    def refusal(self):
+        """Return the message with which `connect()` fails."""
+        return self.python("try: meshnode.connect()\nexcept meshnode.ConfigError as error: print(error)").stdout
+
     def record(self):
         return json.loads((self.home / "run/cluster.json").read_text())

@@ -67,7 +67,8 @@ class LiveMesh:
 
     def _read(self, path: str, take: Callable[[str], object]) -> None:
         async def read() -> None:
-            client = httpx.AsyncClient(trust_env=False, timeout=None, verify=False)
+            headers = {"Authorization": f"Bearer {self.viewer.token}"}
+            client = httpx.AsyncClient(headers=headers, trust_env=False, timeout=None, verify=False)
             async with client, client.stream("GET", f"http://{self.viewer.ready['http']}{path}") as response:
                 async for line in response.aiter_lines():
                     take(line)

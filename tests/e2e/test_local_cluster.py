@@ -2,10 +2,13 @@
 
 import asyncio
 import os
+import re
+import shutil
 import signal
 import sys
 from pathlib import Path
 
+import httpx
 import pytest
 
 from meshnode.core.host.node_registry import process_start
@@ -20,6 +23,11 @@ APP = """\
 import meshnode
 app = meshnode.App()
 app.program("ask")(lambda: lambda inputs, session: {"answer": session.models.chat("gpt-4o-mini", "hi").text})
+"""
+CACHED = """\
+import dspy, meshnode
+app = meshnode.App()
+app.program("ask")(lambda: lambda inputs: dspy.cache.put({"prompt": "private"}, "response") or {"answer": "yes"})
 """
 
 
@@ -57,9 +65,9 @@ def test_whatever_runs_apart_from_the_cluster_says_so(laptop):
     laptop("vars register in_cluster int 1")
     assert laptop.connect("seeds=()") == ([], "")
     assert laptop.connect(repr(node["gossip"])) == (["in_cluster"], "")
-    for arguments in ("data_dir='own'", "gossip_transport='tcp'"):
-        variables, warnings = laptop.connect(arguments)
-        assert (variables, warnings.count(f"the seed {node['gossip']}")) == ([], 1)
+    assert laptop.connect(f"port={free_base()}") == (["in_cluster"], "")
+    variables, warnings = laptop.connect("data_dir='own'")
+    assert (variables, warnings.count(f"the seed {node['gossip']}")) == ([], 1)
     main = "async def main():\n async with meshnode.CoreNode(meshnode.Config(port=0)): pass"
     assert "apart from the local cluster" in laptop.python(f"import asyncio\n{main}\nasyncio.run(main())").stderr
     assert "cluster" not in laptop("exec --no-mesh -- true").stderr
@@ -75,7 +83,7 @@ def test_whatever_runs_apart_from_the_cluster_says_so(laptop):
     assert laptop.connect() == (["in_cluster"], "")
 
     kill(node)
-    assert "meshnode cluster up" in laptop.connect()[1]
+    assert "meshnode up" in laptop.refusal()
 
 
 @pytest.mark.slow
@@ -88,9 +96,7 @@ def test_a_script_finds_a_node_that_was_started_by_hand_unless_that_is_ambiguous
         assert laptop.connect() == (["shared"], "")
         laptop(ONE_NODE)
         laptop("vars list", code=1)
-        variables, warnings = laptop.connect()
-        assert variables == []
-        assert "several meshes" in warnings
+        assert "several meshes" in laptop.refusal()
     finally:
         kill(node)
 
@@ -116,7 +122,9 @@ def test_killed_nodes_return_with_their_state_ports_and_flags(laptop):
     record = laptop.record()
     laptop("cluster down")
     assert process_start(record["stand_in"]["pid"]) is None
-    assert not Path(record["scratch"]).exists()
+    assert "warning" not in laptop("cluster up -n 1").stderr
+    assert len(laptop.json("cluster status")) == 3
+    assert laptop("vars get kills --consistency linearizable").stdout == "3\n"
 
 
 @pytest.mark.slow
@@ -146,24 +154,86 @@ def test_a_provider_brings_a_mesh_key_and_is_remembered_until_down(laptop):
     assert laptop.json("keys list")[0]["key"] in laptop("status").stdout
     assert laptop("vars get shared").stdout == "1\n"
 
-    removal = laptop("cluster down").stderr
-    assert "deleted" in removal
-    assert "is kept" not in removal, "--data-dir came too late for this node"
+    assert f"the data stays in {laptop.home / 'late'}" in laptop("cluster down").stderr
     assert [file for file in laptop.home.rglob("*") if file.is_file() and b"made-up-secret" in file.read_bytes()] == []
+    laptop(ONE_NODE)
+    assert laptop("vars get shared").stdout == "1\n", "this node was older than --data-dir"
+
+
+def test_the_data_outlasts_down_and_the_cache_until_it_is_deleted(laptop):
+    laptop(f"{ONE_NODE} --accept-apps")
+    laptop("vars register kept int 1")
+    key = laptop.json("keys list")
+    assert "cluster down --delete" in laptop("cluster down").stderr
+    assert laptop.json("cluster status") == []
+    assert "seeds=()" in laptop.refusal()
+    assert "--no-mesh" in laptop("exec -- true", code=2).stderr
+    laptop("exec --no-mesh -- true")
+
+    shutil.rmtree(laptop.home / ".cache")
+    laptop(ONE_NODE)
+    assert laptop("vars get kept").stdout == "1\n"
+    assert laptop.json("keys list") == key
+
+    assert "is deleted" in laptop("cluster down --delete").stderr
+    assert laptop.connect() == ([], "")
+    laptop(ONE_NODE)
+    laptop("vars get kept", code=1)
 
 
 @pytest.mark.slow
-def test_only_a_data_directory_outlasts_down(laptop):
-    laptop(f"{ONE_NODE} --data-dir kept --accept-apps")
-    laptop("vars register kept int 1")
-    key = laptop.json("keys list")
-    assert "is kept" in laptop("cluster down").stderr
+def test_deleting_one_cluster_spares_the_other_and_the_users_files(laptop):
     laptop(ONE_NODE)
-    laptop("vars get kept", code=1)
-    assert "deleted" in laptop("cluster down").stderr
-    laptop(f"{ONE_NODE} --data-dir kept")
+    laptop("vars register usual int 1")
+    laptop("cluster down")
+    laptop(f"{ONE_NODE} --data-dir kept --accept-apps")
+    laptop("vars get usual", code=1)
+    laptop("vars register kept int 1")
+    (laptop.home / "kept/notes.txt").touch()
+    laptop("cluster down")
+    laptop(ONE_NODE)
     assert laptop("vars get kept").stdout == "1\n"
-    assert laptop.json("keys list") == key
+
+    laptop("cluster down --delete")
+    assert os.listdir(laptop.home / "kept") == ["notes.txt"]
+    laptop(ONE_NODE)
+    assert laptop("vars get usual").stdout == "1\n"
+
+
+def test_another_user_can_neither_read_nor_join(laptop):
+    hints = laptop(ONE_NODE).stderr
+    (node,) = laptop.json("cluster status")
+    laptop("vars register note str private")
+    url = f"http://{node['http']}"
+    with httpx.Client(base_url=url, trust_env=False) as browser:
+        assert browser.get("/variables").status_code == 401
+        for output in (hints, laptop("dashboard").stdout):
+            browser.cookies.clear()
+            code = re.search(rf"{url}/#sign-in=(\S+)", output)[1]
+            browser.post("/sign-in", headers={"Authorization": f"Bearer {code}"})
+            assert "private" in browser.get("/variables").text
+        kill(node)
+        laptop(ONE_NODE)
+        assert "private" in browser.get("/variables").text, "the session outlasts a restart"
+    assert laptop("dashboard --no-sign-in").stdout == f"{url}/\n"
+
+    other = {"HOME": str(laptop.home / "other"), "MESHNODE_RUNTIME_DIR": "", "MESHNODE_JOIN_TIMEOUT_S": "2"}
+    assert laptop(f"dashboard --node {node['http']}", **other).stdout == f"{url}/\n"
+    for insecure in ("0", "1"):
+        laptop(f"vars get note --seed {node['gossip']}", code=1, MESHNODE_INSECURE=insecure, **other)
+    assert laptop.connect(repr(node["gossip"])) == (["note"], "")
+    assert "no key of its own" in laptop("invite", code=1).stderr
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("command", ["run ask --input {}", "run ask --input {} --app cached:app --no-mesh"])
+def test_a_response_cache_that_workers_create_is_private(laptop, command):
+    (laptop.home / "cached.py").write_text(CACHED)
+    if "--app" not in command:
+        laptop(f"{ONE_NODE} --app cached:app")
+    laptop(command)
+    assert list((laptop.home / ".dspy_cache").iterdir())
+    assert (laptop.home / ".dspy_cache").stat().st_mode & 0o077 == 0
 
 
 @pytest.mark.slow
@@ -223,4 +293,4 @@ async def test_down_ends_a_run_that_waits_for_its_model(laptop):
         waiting = asyncio.create_task(asyncio.to_thread(laptop, "runs wait stuck", code=1))
         await until(lambda: any(one.body for one in server.asked), "the model request")
         assert (await asyncio.to_thread(laptop.json, "cluster down"))["forced"] == []
-        assert "the local cluster was removed" in (await waiting).stderr
+        assert "the local cluster is down" in (await waiting).stderr

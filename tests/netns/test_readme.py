@@ -130,6 +130,7 @@ def test_the_whole_readme_on_the_local_cluster(network: Site, installed: Path) -
     assert shell(f'python -c "{script}"') == "0.2\n"
     finish_the_tour(shell)
     assert "stopped node-1, node-2, node-3" in shell("meshnode cluster down")
+    shell("meshnode cluster down --delete")
     assert list(shell.folder.parent.rglob("cluster.key")) == []
 
 

@@ -11,8 +11,9 @@ import click
 from meshnode.cli.common.options import json_option
 from meshnode.cli.common.output import print_json, print_status, print_table
 from meshnode.cli.connection.http_client import get
+from meshnode.cli.monitoring.dashboard import sign_in_link
 from meshnode.core.host.local_cluster import cluster_stand_in
-from meshnode.core.host.node_registry import cluster_record
+from meshnode.core.host.node_registry import find
 from meshnode.core.host.saved_mesh import load_saved_mesh
 from meshnode.core.text.counts import counted
 from meshnode.core.text.suggestions import did_you_mean
@@ -68,7 +69,7 @@ def cluster() -> None:
     "--data-dir",
     metavar="DIR",
     type=click.Path(path_type=Path),
-    help="Keep each node's state in DIR/NAME. By default `down` deletes it.",
+    help="Keep each node's state in DIR/NAME, also after later commands without this flag.",
 )
 @docker_option
 @click.option("--image", metavar="IMAGE", default="meshnode", help="With --docker: the image to run [meshnode].")
@@ -77,15 +78,15 @@ def cluster() -> None:
 def up(count: int | None, in_docker: bool, image: str, project: str, as_json: bool, **given: Any) -> None:
     """Start nodes until N are running.
 
-    A node that has died returns with its data and flags. Running nodes restart only if --accept-apps, --provider,
-    --stand-in or a provider's key is new; with any of these, the cluster has a mesh key.
+    After `down`, all nodes return with their data. One that has died also keeps its flags. Running nodes restart only
+    if --accept-apps, --provider, --stand-in or a provider's key is new.
     """
     from meshnode.cli.cluster import launch
     from meshnode.testing import containers as cluster_containers
 
     flags = launch.Flags(**given)
     if in_docker and flags.data_dir is not None:
-        raise click.UsageError("--data-dir is for processes; a container keeps its state in a volume until `down`")
+        raise click.UsageError("--data-dir is for processes; a container keeps its state in a volume")
     if in_docker and (flags.accept_apps or flags.providers or flags.stand_in):
         raise click.UsageError(
             "--accept-apps, --provider and --stand-in are for processes; for containers with jobs and a model, run "
@@ -114,42 +115,40 @@ def up(count: int | None, in_docker: bool, image: str, project: str, as_json: bo
 
 
 @cluster.command()
+@click.option("--delete", is_flag=True, help="Also delete the variables, pushed apps, promotions, limits and keys.")
 @docker_option
 @project_option
 @json_option
-def down(in_docker: bool, project: str, as_json: bool) -> None:
+def down(delete: bool, in_docker: bool, project: str, as_json: bool) -> None:
     """Stop every node that `up` started.
 
-    It deletes their state, unless that is in a --data-dir. A node that does not stop by itself is killed after a while.
+    Their data stays for the next `up`; their flags and the providers' keys do not. A node that does not stop by itself
+    is killed after a while.
     """
     from meshnode.cli.cluster import processes as cluster_processes
     from meshnode.testing import containers as cluster_containers
 
-    record = {} if in_docker else cluster_record()
+    docker_project = cluster_containers.DockerProject(project)
     if in_docker:
-        stopped, forced = cluster_containers.down(cluster_containers.DockerProject(project))
+        stopped, forced = cluster_containers.down(docker_project, delete=delete)
+        place: object = "their volumes" if cluster_containers.has_data(docker_project) else None
     else:
-        stopped, forced = cluster_processes.down()
+        stopped, forced = cluster_processes.down(delete=delete)
+        place = cluster_processes.stored_data()
     if as_json:
         print_json({"stopped": stopped, "forced": forced})
         return
     print_status(f"stopped {', '.join(stopped)}" if stopped else "no cluster nodes were running")
     if forced:
         print_status(f"killed because they did not stop in time: {', '.join(forced)}")
-    _report_state(record)
-
-
-def _report_state(record: dict[str, Any]) -> None:
-    """Say what `down` has kept and deleted. Nodes that are older than a --data-dir had their state elsewhere."""
-    directories = {node["name"]: Path(node["data_dir"]) for node in record.get("nodes", ()) if "data_dir" in node}
-    for kept in sorted({directory.parent for directory in directories.values() if directory.exists()}):
-        print_status(f"the state in {kept} is kept; to use it again, give --data-dir to `cluster up`")
-    deleted = [name for name, directory in directories.items() if not directory.exists()]
-    if deleted:
+    if place is not None:
+        flags = f" --docker{docker_project.flags}" if in_docker else ""
         print_status(
-            f"deleted the variables, pushed apps, promotions, limits and keys of {', '.join(deleted)}; "
-            "runs are still in `meshnode runs list`"
+            f"the data stays in {place}; `meshnode cluster up{flags}` continues with it, and "
+            f"`meshnode cluster down --delete{flags}` deletes it"
         )
+    elif delete:
+        print_status("the cluster's data is deleted")
 
 
 @cluster.command()
@@ -226,12 +225,12 @@ def _nodes(in_docker: bool, project: str) -> list[dict[str, Any]]:
 
 def _process_hints(nodes: list[dict[str, Any]], program: str | None, setup: Setup) -> dict[str, str]:
     first = nodes[0]
-    key = f" --mesh-key {shlex.quote(setup.key_file)}" if setup.key_file else ""
+    key = f" --mesh-key {shlex.quote(setup.own_key_file)}" if setup.own_key_file else ""
     join = f" --seed {first['gossip']}{key}"
     # A saved mesh takes precedence over the cluster.
     node = "" if load_saved_mesh() is None else f" --node {first['name']}"
     hints = {
-        "dashboard": f"http://{first['http']}/",
+        "dashboard": sign_in_link(find(first["http"])),
         "members": f"meshnode members{node}",
         "set": f"meshnode vars register temperature float 0.7{node}",
         "read": f"meshnode vars get temperature{node}",
@@ -262,16 +261,19 @@ def _first_program(nodes: list[dict[str, Any]]) -> str | None:
 
 
 def _container_hints(docker_project: Any, nodes: list[dict[str, Any]], image: str) -> dict[str, str]:
+    from meshnode.testing.containers import docker
+
     first, last = nodes[0], nodes[-1]
     inside, other = f"docker exec {first['container']} meshnode", f"docker exec {last['container']} meshnode"
     project_flags = docker_project.flags
+    link = docker("exec", first["container"], "meshnode", "dashboard", "--sign-in")
     return {
         "seed": f"{first['gossip']}, in containers on the network {docker_project.network}",
         "one more": (
             f"meshnode cluster up -n {len(nodes) + 1} --docker{project_flags}{_flag('image', image, 'meshnode')}"
         ),
-        "dashboard": f"http://{first['http']}/",
-        "sign in": f"{inside} dashboard --token",
+        "dashboard": f"http://{first['http']}/#{link.strip().partition('#')[2]}",
+        "its token": f"{inside} dashboard --token",
         "members": f"{inside} members",
         "set": f"{inside} vars register temperature float 0.7",
         "read": f"{other} vars get temperature",

@@ -2,26 +2,39 @@
 
 from __future__ import annotations
 
+import shutil
 import signal
 from collections.abc import Iterable
+from pathlib import Path
 from typing import Any
 
 from meshnode.cli.cluster.record import Process, locked_record
+from meshnode.cli.cluster.stand_in import stand_in_caches
 from meshnode.core.host.detached_process import wait_until
+from meshnode.core.host.node_registry import stored_cluster_nodes
 from meshnode.testing.processes import is_alive, send_signal
 
 DRAIN_TIMEOUT_S = 5.0  # for nodes that offer a vendor's models
 STOP_TIMEOUT_S = DRAIN_TIMEOUT_S + 20.0  # without a quorum, each step of leaving takes its whole `leave_timeout_s`
 
 
-def down() -> tuple[list[str], list[str]]:
-    """Stop and remove the cluster. Returns the names of all stopped and of killed nodes."""
+def down(*, delete: bool) -> tuple[list[str], list[str]]:
+    """Stop the cluster, and delete its data if asked. Returns the names of all stopped and of killed nodes."""
     with locked_record() as record:
         running = [name for name, node in record.nodes.items() if is_alive(node)]
         forced = stop(record.nodes.values())
         stop(record.processes)  # the stand-in, which draining nodes still need
-        record.clear()
+        record.forget_processes()
+        shutil.rmtree(stand_in_caches(), ignore_errors=True)
+        if delete:
+            record.delete_data()
     return running, forced
+
+
+def stored_data() -> Path | None:
+    """Return the directory with the cluster's data, if it has any."""
+    with locked_record() as record:
+        return record.directory if stored_cluster_nodes(str(record.directory)) else None
 
 
 def status() -> list[dict[str, Any]]:

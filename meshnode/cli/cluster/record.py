@@ -1,7 +1,7 @@
 """The record of a local cluster, and the places of its files.
 
 `cluster.json` in the runtime directory has each process id and start time, so that `down` stops exactly the processes
-that `up` started. Logs and data go to the cache directory.
+that `up` started. Data goes to the state directory, and logs to the cache directory.
 
 The record of an earlier release stays in its place while its nodes run, so that its commands find them too.
 """
@@ -11,7 +11,6 @@ from __future__ import annotations
 import contextlib
 import fcntl
 import hashlib
-import os
 import shutil
 from collections.abc import Iterator
 from pathlib import Path
@@ -22,12 +21,15 @@ from meshnode.core.host.node_registry import (
     cluster_file_in,
     cluster_record,
     is_running_here,
+    stored_cluster_nodes,
     write_private,
 )
 from meshnode.core.host.process_records import lock_holder, origin
 from meshnode.core.host.runtime_directory import runtime_dir, runtime_paths
-from meshnode.core.host.user_directories import cache_dir
-from meshnode.errors import DirectoryInUse
+from meshnode.core.host.user_directories import cache_dir, state_dir
+from meshnode.errors import DirectoryInUse, StorageError
+
+KEY_FILE = "cluster.key"
 
 Process = dict[str, Any]  # see `meshnode.testing.processes`
 
@@ -36,8 +38,11 @@ class ClusterRecord:
     """The contents of `cluster.json`.
 
     nodes: each also has its "port", "data_dir", "key_file", "app", "folder" and "workers".
-    setup: the fields of `Setup`. kept: the value of --data-dir. scratch: the directory for all other data.
+    setup: the fields of `Setup`. kept: the value of --data-dir. scratch: the directory for data without that flag.
     """
+
+    kept: str | None
+    scratch: str
 
     def __init__(self) -> None:
         self.file = cluster_file()
@@ -65,47 +70,84 @@ class ClusterRecord:
         """Write the record."""
         content = {"setup": self.setup, "stand_in": self.stand_in, "kept": self.kept, "scratch": self.scratch}
         self.file.parent.mkdir(mode=0o700, exist_ok=True)
-        write_private(self.file, {"nodes": list(self.nodes.values()), **(content if self.processes else {})})
+        write_private(self.file, {"nodes": list(self.nodes.values()), **content})
 
     def move_if_stopped(self) -> None:
-        """Save the record in the runtime directory, unless it is an earlier release's whose nodes still run."""
+        """Move the record and the data to their current places, unless nodes still run on them."""
         former = self.file
         if not any(map(is_running_here, self.nodes.values())):
+            self._gather_data()
             self.file = cluster_file_in(runtime_dir())
         self.save()
         if self.file != former:
             former.unlink(missing_ok=True)
 
     def check_unused(self) -> None:
-        """Raise DirectoryInUse if any node runs on the data that `clear` deletes."""
-        locks = [lock for directory in self._disposable for lock in sorted(directory.glob("*/lock"))]
-        holders = {lock.parent: lock_holder(lock) for lock in locks}
-        in_use = [f"{data_dir.name} ({holder})" for data_dir, holder in holders.items() if holder]
+        """Raise DirectoryInUse if any node runs on the cluster's data."""
+        holders = {path.name: lock_holder(path / "lock") for path in self._data_dirs()}
+        in_use = [f"{name} ({holder})" for name, holder in holders.items() if holder]
         if in_use:
             raise DirectoryInUse(
                 f"nodes that the cluster's record lacks are running on its data: {', '.join(in_use)}; "
-                "stop them with `kill`, and then `meshnode cluster up` continues with that data, or `down` deletes it"
+                "stop them with `kill`, and then `meshnode cluster up` continues with that data"
             )
 
-    @property
-    def _disposable(self) -> tuple[Path, Path]:
-        return Path(self.scratch), self.file.with_name("cluster-data")  # the latter is an earlier release's
-
-    def clear(self) -> None:
-        """Forget the cluster, and delete the data that the user did not ask to keep. Raises DirectoryInUse."""
-        self.check_unused()
+    def forget_processes(self) -> None:
+        """Forget the stopped processes, with their flags and API keys. Raises DirectoryInUse or StorageError."""
+        self.move_if_stopped()
         for process in self.processes:
             Path(process["ready_file"]).unlink(missing_ok=True)
-        for directory in self._disposable:
-            shutil.rmtree(directory, ignore_errors=True)
-        self._load({})
+        self._load({"kept": self.kept, "scratch": self.scratch})
+
+    def delete_data(self) -> None:
+        """Delete the data of the forgotten processes. Other files in a --data-dir stay."""
+        for path in self._data_dirs():
+            shutil.rmtree(path)
+        (self.directory / KEY_FILE).unlink(missing_ok=True)
+        self.kept = None
+
+    def _data_dirs(self) -> list[Path]:
+        recorded = [Path(node["data_dir"]) for node in self.nodes.values() if "data_dir" in node]
+        stored = [lock.parent for lock in sorted(self.directory.glob("node-*/lock"))]
+        return [path for path in dict.fromkeys([*recorded, *stored]) if path.is_dir()]
+
+    def _gather_data(self) -> None:
+        """Move all data into `directory`: from the cache, where 0.9.0 had it, or from before a --data-dir was given."""
+        self.check_unused()
+        own_key = self.directory / KEY_FILE
+        if Path(self.setup.get("key_file") or "").name == KEY_FILE:
+            own_key = Path(self.setup["key_file"])
+        paths = [*self._data_dirs(), own_key]
+        if self.kept is None and Path(self.scratch).is_relative_to(cache_dir().absolute()):
+            self.scratch = str(_scratch_places()[0])
+        moved = {str(path): str(_move_into(self.directory, path)) for path in paths}
+        for entry in (self.setup, *self.nodes.values()):
+            for field in entry.keys() & {"data_dir", "key_file"}:
+                entry[field] = moved.get(entry[field], entry[field])
 
     def _load(self, content: dict[str, Any]) -> None:
         self.nodes: dict[str, Process] = {node["name"]: node for node in content.get("nodes", ())}
         self.stand_in: Process | None = content.get("stand_in")
         self.setup: dict[str, Any] = content.get("setup", {})
-        self.kept: str | None = content.get("kept")
-        self.scratch: str = content.get("scratch") or str(_find_scratch())
+        self.kept = content.get("kept")
+        if not self.nodes and not stored_cluster_nodes(self.kept):
+            self.kept = None
+        self.scratch = content.get("scratch") or str(_find_scratch())
+
+
+def _move_into(directory: Path, path: Path) -> Path:
+    """Move a file or folder, if it exists and its name is free there, and return its place. Raises StorageError."""
+    target = directory / path.name
+    if path.exists() and not target.exists():
+        partial = directory / f".{path.name}.moving"  # between file systems, a move is a copy that can break off
+        try:
+            directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+            shutil.move(path, partial)
+            partial.rename(target)
+        except OSError as error:
+            raise StorageError(f"cannot move {path} to {partial}: {error}; move it to {target} yourself") from None
+        return target
+    return path if path.exists() else target
 
 
 def _logs_of(file: Path) -> Path:
@@ -114,14 +156,23 @@ def _logs_of(file: Path) -> Path:
     return logs if file.parent in runtime_paths() else logs / file.parent.name
 
 
+def _scratch_places() -> list[Path]:
+    """Return the place for the cluster's data, then those of other runtime directories, and then those of 0.9.0."""
+    files = list(map(cluster_file_in, [runtime_dir(), *runtime_paths()]))
+    places = [state_dir().absolute() / "cluster" / _data_name(file) for file in files]
+    return [*places, *(_logs_of(file) / _data_name(file) for file in files)]
+
+
+def _data_name(record_file: Path) -> str:
+    # Other hosts and runtime directories may share the home directory.
+    owner = hashlib.sha256(ascii((origin()["host"], str(record_file.absolute()))).encode()).hexdigest()
+    return f"data-{owner[:8]}"
+
+
 def _find_scratch() -> Path:
     """Return the data of a cluster whose record is lost, or else the place for that of a new one."""
-    candidates = []
-    for file in map(cluster_file_in, [runtime_dir(), *runtime_paths()]):
-        # Other hosts and runtime directories may share the cache.
-        owner = hashlib.sha256(ascii((origin()["host"], str(file.absolute()))).encode()).hexdigest()
-        candidates.append(_logs_of(file) / f"data-{owner[:8]}")
-    return next(filter(os.path.exists, candidates), candidates[0])
+    places = _scratch_places()
+    return next((place for place in places if stored_cluster_nodes(str(place))), places[0])
 
 
 @contextlib.contextmanager

@@ -5,12 +5,19 @@ from __future__ import annotations
 import os
 import secrets
 from collections.abc import Callable, Collection
+from pathlib import Path
 
 from meshnode.core.config.vendors import VENDORS
 from meshnode.core.host.local_cluster import running_cluster_nodes
 from meshnode.core.host.node_registry import cluster_record
+from meshnode.core.host.user_directories import cache_dir
 
 IMITATED = VENDORS["openai"]  # the stand-in takes this vendor's place
+
+
+def stand_in_caches() -> Path:
+    """Return the directory of the DSPy caches that hold the stand-in's responses."""
+    return cache_dir().absolute() / "cluster" / "dspy-cache"
 
 
 def prepare_for_stand_in(seeds: Collection[str], warn: Callable[[str], object]) -> None:
@@ -20,7 +27,7 @@ def prepare_for_stand_in(seeds: Collection[str], warn: Callable[[str], object]) 
     if not is_cluster or not record.get("stand_in"):
         return
     # DSPy caches by the model's name, so a later run with a real key or its own server would get these responses.
-    os.environ["DSPY_CACHEDIR"] = os.path.join(record["scratch"], "dspy-cache", secrets.token_hex(8))
+    os.environ["DSPY_CACHEDIR"] = str(stand_in_caches() / secrets.token_hex(8))
     key = IMITATED.key_variable(os.environ)
     if key is not None:
         warn(

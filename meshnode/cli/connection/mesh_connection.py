@@ -19,10 +19,11 @@ from typing import TYPE_CHECKING, Any
 from meshnode.cli.common.output import print_status
 from meshnode.cli.common.warning_output import print_warning
 from meshnode.core.host import join_settings
-from meshnode.core.host.local_cluster import cluster_apart_from, cluster_data_dir
+from meshnode.core.host.local_cluster import cluster_apart_from, is_in_cluster
 from meshnode.core.host.node_registry import (
     LocalNode,
     are_one_mesh,
+    cluster_node_names,
     find,
     find_any,
     my_nodes,
@@ -53,7 +54,7 @@ class MeshConnection:
     app: str | None = None
     no_mesh: bool = False
     _client: LocalNode | MeshError | None = field(default=None, init=False)
-    _cluster_data_dir: str | None = field(default=None, init=False)
+    _has_used_cluster: bool = field(default=False, init=False)
     _stack: ExitStack = field(default_factory=ExitStack, init=False)
 
     def close(self) -> None:
@@ -105,9 +106,9 @@ class MeshConnection:
         return self.app is not None or self.is_temporary
 
     @property
-    def is_cluster_removed(self) -> bool:
-        """Whether this command has used a local cluster whose state is now deleted."""
-        return self._cluster_data_dir is not None and not os.path.exists(self._cluster_data_dir)
+    def is_cluster_down(self) -> bool:
+        """Whether this command has used a local cluster that `cluster down` has stopped since."""
+        return self._has_used_cluster and not cluster_node_names()
 
     def flags(self) -> list[str]:
         """Return the flags with which another command reaches the same mesh."""
@@ -187,7 +188,7 @@ class MeshConnection:
         return config.model_copy(update={"seeds": config.seeds})  # as if given, so that the node knows it is meant
 
     def optional_mesh_config(self, *, use_local_nodes: bool) -> Config:
-        """Configure a temporary node that is a client if there is a mesh to join, and standalone otherwise.
+        """Configure a temporary node that is a client if this machine has a mesh, and standalone otherwise.
 
         use_local_nodes: a running node's mesh is required, for its limits. Otherwise it is joined as by `connect`.
         """
@@ -198,14 +199,14 @@ class MeshConnection:
         standalone = self.standalone_config()
         if standalone.seeds:
             return standalone
-        mesh = join_settings.settings_for_my_mesh(print_warning)
+        mesh = join_settings.settings_for_my_mesh(print_warning, "add --no-mesh")
         if mesh:
             return self._config(mesh)
         return standalone.model_copy(update={"tags": {**standalone.tags, join_settings.FALLBACK_TAG: "true"}})
 
     def _noting_cluster(self, node: LocalNode) -> LocalNode:
         """Return the chosen node. Remember if it belongs to the local cluster, and warn if it was preferred to that."""
-        self._cluster_data_dir = self._cluster_data_dir or cluster_data_dir(node.node_id)
+        self._has_used_cluster = self._has_used_cluster or is_in_cluster(node.node_id)
         cluster = cluster_apart_from(node.mesh_id) if self.node is None and not self.variable_seeds else None
         if cluster is not None:
             flag = f"--node {cluster['name']}" if self.app is None else f"--seed {cluster['gossip']}"

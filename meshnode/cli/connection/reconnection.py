@@ -23,8 +23,8 @@ def pause_before_retry(connection: MeshConnection, error: Exception, last_contac
     """Sleep, or raise MeshError if retrying is futile or the last contact, a `time.monotonic()`, was too long ago."""
     if isinstance(error, MeshError) and error.reason == Reason.DAMAGED:
         raise error
-    if connection.is_cluster_removed:
-        raise MeshError("the local cluster was removed; `meshnode runs list` shows what it had stored") from None
+    if connection.is_cluster_down:
+        raise MeshError("the local cluster is down; unless it was deleted, `meshnode cluster up` continues") from None
     if time.monotonic() - last_contact_at > RECONNECT_S:
         advice = "on another host or --node, find it with `meshnode runs list`, and use `meshnode runs wait RUN`"
         raise MeshError(f"{error}; the run is unaffected: {advice}") from None

@@ -13,7 +13,7 @@ from meshnode.core.host.inherited_settings import HOST_SETTINGS
 from meshnode.core.host.local_cluster import cluster_apart_from, how_to_join
 from meshnode.core.host.node_client import get_json
 from meshnode.core.host.node_registry import (
-    CLUSTER_DIED,
+    CLUSTER_STOPPED,
     LocalNode,
     are_one_mesh,
     has_cluster,
@@ -33,12 +33,13 @@ FALLBACK_TAG = "meshnode.fallback"
 _LOCAL_TIMEOUT_S = 10.0
 
 
-def settings_for_my_mesh(warn: Callable[[str], object], *, own_setting: str | None = None) -> dict[str, Any]:
-    """Return the settings with which code that can also run alone joins the mesh of `my_nodes`, or nothing.
+def settings_for_my_mesh(warn: Callable[[str], object], how_to_run_alone: str) -> dict[str, Any]:
+    """Return the settings with which code that can also run alone joins this machine's mesh, or nothing if it has none.
 
-    It stays with a saved mesh whose node is stopped, if that has other members. Raises ConfigError.
-    warn: is told if the code will run apart from a mesh of this machine.
-    own_setting: the name of a setting with which the code may join only the saved mesh.
+    It stays with a saved mesh whose node is stopped, if that has other members.
+    warn: is told if the code will run apart from the local cluster.
+
+    Raises ConfigError if the mesh is down or cannot be joined: alone, the code would escape its locks and budgets.
     """
     saved = settings_for_saved_mesh()
     if saved is not None and saved["seeds"]:
@@ -50,23 +51,21 @@ def settings_for_my_mesh(warn: Callable[[str], object], *, own_setting: str | No
         nodes = my_nodes()
     except (ConfigError, OSError):  # a process without a mesh needs no runtime directory
         nodes = []
-    if nodes:
-        try:
-            return _settings_for_unsaved_mesh(nodes, own_setting)
-        except ConfigError as error:
-            warn(f"continuing without the mesh: {error}")
-    elif saved is not None or has_cluster():
-        warn(f"continuing without the mesh: {CLUSTER_DIED if has_cluster() else why_no_seed()}")
+    try:
+        if nodes:
+            return _settings_for_unsaved_mesh(nodes)
+        if saved is not None or has_cluster():
+            raise ConfigError(CLUSTER_STOPPED if saved is None else why_no_seed())
+    except ConfigError as error:
+        raise ConfigError(f"{error}; to run without a mesh, {how_to_run_alone}") from None
     return {}
 
 
-def _settings_for_unsaved_mesh(nodes: list[LocalNode], own_setting: str | None) -> dict[str, Any]:
+def _settings_for_unsaved_mesh(nodes: list[LocalNode]) -> dict[str, Any]:
     """Return the settings for the mesh of these local nodes. Raises ConfigError if it cannot be joined unasked."""
     advice = f"to join {nodes[0].name}, give the seed {nodes[0].gossip}, and its key file if it has one"
     if not are_one_mesh(nodes):
         raise ConfigError(f"nodes of several meshes run on this machine; {advice}")
-    if own_setting is not None:
-        raise ConfigError(f"this process has its own {own_setting}; {advice}")
     for node in nodes:
         if node.pid == os.getpid():
             continue  # it may be waiting for this very thread

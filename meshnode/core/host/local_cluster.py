@@ -19,10 +19,9 @@ def cluster_apart_from(mesh_id: str | None) -> dict[str, Any] | None:
     return next((node for node in running_cluster_nodes() if node["mesh_id"] != mesh_id), None)
 
 
-def cluster_data_dir(node_id: str | None) -> str | None:
-    """Return the data directory of the cluster's node with this id, if there is one."""
-    nodes = (node for node in cluster_record().get("nodes", ()) if node.get("ready"))
-    return next((node.get("data_dir") for node in nodes if node["ready"]["node_id"] == node_id), None)
+def is_in_cluster(node_id: str | None) -> bool:
+    """Return whether the cluster's record has a node with this id."""
+    return any(node["ready"]["node_id"] == node_id for node in cluster_record().get("nodes", ()) if node.get("ready"))
 
 
 def stand_in_base(port: int) -> str:

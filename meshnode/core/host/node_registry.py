@@ -25,6 +25,7 @@ from meshnode.core.host.process_records import is_from_this_host, lock_holder, m
 from meshnode.core.host.runtime_directory import runtime_dir, runtime_paths
 from meshnode.core.host.saved_mesh import (
     DIRECTORY_VARIABLE,
+    MESH_FILE,
     PROCESS_FILE,
     REGISTRATION_FILE,
     load_saved_mesh,
@@ -41,13 +42,13 @@ SHARED_KEY_OFF = "off"
 CA_VARIABLE = "MESHNODE_TLS_CA_FILE"
 NO_NODE = "no node is running here; run `meshnode up`, `meshnode join TOKEN` or `meshnode cluster up`"
 
-CLUSTER_DIED = (
-    "the local cluster's nodes are not running; `meshnode cluster up` starts them, and `cluster down` removes them"
+CLUSTER_STOPPED = (
+    "the local cluster is not running; `meshnode cluster up` starts it, and `meshnode cluster down --delete` removes it"
 )
 
 
 class LocalNode(NamedTuple):
-    """A node's address and credentials. `http` is "host:port". Without `token`, access is read-only.
+    """A node's address and credentials. `http` is "host:port". Without `token`, only open reads work.
 
     model_key: the API key of its model gateway, or None if unknown.
     tls_fingerprint: the SHA-256 hash of a local node's TLS certificate.
@@ -138,7 +139,7 @@ def find(wanted: str | None, mesh_id: str | None = None) -> LocalNode:
     if matches:
         raise MeshError(f"{len(matches)} nodes match: {listed}; pick one with --node NAME or --node HOST:HTTPPORT")
     if not nodes:
-        why = running_elsewhere() or (CLUSTER_DIED if has_cluster() else NO_NODE)
+        why = running_elsewhere() or (CLUSTER_STOPPED if has_cluster() else NO_NODE)
         if hosts := _other_hosts():
             why += f"; nodes were also started on {', '.join(hosts)}, which only commands there can use"
         raise MeshError(why if wanted is None else f"no node named {wanted!r}: {why}", reason=Reason.NO_LOCAL_NODE)
@@ -223,8 +224,16 @@ def cluster_node_names() -> list[str]:
 
 
 def has_cluster() -> bool:
-    """Return whether a local cluster is up, even if its nodes have died."""
-    return bool(cluster_node_names())
+    """Return whether a local cluster exists, even if it is down or its nodes have died."""
+    record = cluster_record()
+    return bool(record.get("nodes") or stored_cluster_nodes(record.get("kept") or record.get("scratch")))
+
+
+def stored_cluster_nodes(directory: str | None) -> list[Path]:
+    """Return the data directories in a local cluster's directory whose nodes have been in its mesh."""
+    if directory is None:
+        return []
+    return sorted(file.parent for file in Path(directory).glob(f"node-*/{MESH_FILE}"))
 
 
 def write_private(path: Path, value: Mapping[str, Any]) -> None:

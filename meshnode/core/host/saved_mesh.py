@@ -34,6 +34,7 @@ DIRECTORY_VARIABLE = "MESHNODE_MESH_DIR"
 #: The node's entry in the registry. It is here because the runtime directory may be deleted when the user logs out.
 REGISTRATION_FILE = "node.json"
 #: The record of the node's process, also while it starts or drains.
+MESH_FILE = "mesh_id"  # in a data directory
 PROCESS_FILE = "process.json"
 _FILE = "mesh.json"
 _VARIABLES_FILE = "environment.json"
@@ -80,7 +81,7 @@ class SavedMesh:
     def mesh_id(self) -> str | None:
         """The id of the mesh, or None until the node has started once. Compare it with `LocalNode.mesh_id`."""
         try:
-            return (self.data_dir / "mesh_id").read_text().strip() or None
+            return (self.data_dir / MESH_FILE).read_text().strip() or None
         except (OSError, ValueError):
             return None
 

@@ -14,7 +14,6 @@ from typing import TYPE_CHECKING, Any, Literal, Unpack, overload
 import msgspec
 
 from meshnode.core.config.node import Config
-from meshnode.core.host.inherited_settings import MESH_WIDE_SETTINGS
 from meshnode.core.host.join_settings import FALLBACK_TAG, settings_for_my_mesh, settings_for_variable
 from meshnode.core.host.local_cluster import cluster_apart_from, runs_apart
 from meshnode.core.host.seeds_variable import SEEDS_VARIABLE, seeds_from_environment
@@ -25,7 +24,7 @@ from meshnode.core.runtime.green_threads import require_real_threads
 from meshnode.core.runtime.loop_thread import LoopThread, call_now
 from meshnode.core.runtime.streams import BlockingStream
 from meshnode.detached.blocking_api import BlockingDetachedRuns
-from meshnode.errors import AppError, InvalidInput, MeshTimeout, Unreachable
+from meshnode.errors import AppError, ConfigError, InvalidInput, MeshTimeout, Unreachable
 from meshnode.evaluation.dataset import Examples
 from meshnode.evaluation.options import EvaluateOptions
 from meshnode.evaluation.promoted_state import promotion_for_run
@@ -84,8 +83,6 @@ LEADER_TIMEOUT_S = 5.0
 
 #: With one of these, `connect` joins no mesh that its seeds do not name.
 _OWN_NODE_SETTINGS = ("key_file", "data_dir", "role")
-#: With one of these, it joins only the saved mesh. Another may reject it, or lack a key to protect its models.
-_OWN_MESH_SETTINGS = (*MESH_WIDE_SETTINGS, "port", "insecure", "providers", "models", "models_file", "model_urls")
 
 
 class BlockingMesh:
@@ -97,7 +94,7 @@ class BlockingMesh:
 
     def __init__(self, config: Config, app: App | None = None) -> None:
         require_real_threads()
-        self._must_warn_of_private_hold = False
+        self._is_private_unasked = False
         self._warned_of_model = False
         self._warned_of_version: set[str] = set()
         self._thread_holds = ThreadHolds()
@@ -243,16 +240,16 @@ class BlockingMesh:
         Raises:
             MeshTimeout: the name was still taken after `timeout_s`.
             InvalidInput: the name or a duration is invalid.
+            ConfigError: `connect` has found no mesh, and was not given `seeds=()`.
 
         Examples:
             >>> with meshnode.connect() as mesh, mesh.hold("scheduler", timeout_s=30) as session:
             ...     session.alive
             True
         """
-        if self._must_warn_of_private_hold:
-            self._must_warn_of_private_hold = False
-            log.warning(
-                f"connect() has joined no mesh, so other processes can hold {name!r} too; give it a seed, set "
+        if self._is_private_unasked:
+            raise ConfigError(
+                f"connect() has joined no mesh, so other processes could hold {name!r} too; give it a seed, set "
                 f"{SEEDS_VARIABLE}, or run `meshnode up`; for a private mesh, pass seeds=(), or give `exec` --no-mesh"
             )
         return BlockingHold(self._run, self._node.hold(name, ttl_s=ttl_s, timeout_s=timeout_s), self._thread_holds)
@@ -566,7 +563,7 @@ def connect(*seeds: str, app: App | str | None = None, **settings: Any) -> Block
     Raises:
         JoinError: no seed responded within `join_timeout_s`.
         AppError: the app does not load.
-        ConfigError: a setting is invalid, or gevent has patched threads.
+        ConfigError: this machine's mesh is down, a setting is invalid, or gevent has patched threads.
 
     Examples:
         >>> with meshnode.connect() as mesh:
@@ -581,7 +578,7 @@ def connect(*seeds: str, app: App | str | None = None, **settings: Any) -> Block
         settings["seeds"] = seeds
     config = _client_config(settings)
     mesh = BlockingMesh(config, app)
-    mesh._must_warn_of_private_hold = _is_private_unasked(mesh, config, settings)
+    mesh._is_private_unasked = _is_private_unasked(mesh, config, settings)
     return mesh
 
 
@@ -615,7 +612,7 @@ def _my_mesh_settings(given: Mapping[str, Any]) -> dict[str, Any]:
         if cluster := cluster_apart_from(None):
             log.warning(runs_apart(cluster))
         return {}
-    return settings_for_my_mesh(log.warning, own_setting=next(filter(given.get, _OWN_MESH_SETTINGS), None))
+    return settings_for_my_mesh(log.warning, "pass seeds=()")
 
 
 async def _start(config: Config, app: App | None) -> Node:

@@ -38,6 +38,7 @@ async def test_cluster_prints_next_steps_and_shows_logs(meshnode: CommandLine) -
 @pytest.mark.parametrize("saved", [None, "a mesh"])
 def test_next_steps_never_act_on_a_saved_mesh(saved, monkeypatch) -> None:
     monkeypatch.setattr(commands, "load_saved_mesh", lambda: saved)
+    monkeypatch.setattr(commands, "sign_in_link", lambda node: node.url)
     hints = commands._process_hints([{"name": "node-1", "http": "host:5", "gossip": "host:0"}], "qa", Setup())
     assert {"--node node-1" in hints[step] for step in ("members", "set", "read", "evaluate")} == {bool(saved)}
 

@@ -36,6 +36,8 @@ def record_cluster(*, is_running=False, **variables):
             node = {"name": "node-1", "ready": None, "log": str(log), "ready_file": str(ready_file)}
             record.nodes["node-1"] = node | process_record(os.getpid()) | ({} if is_running else {"started": "0"})
             (record.directory / "node-1").mkdir(parents=True)
+            for name in ("lock", "mesh_id"):
+                (record.directory / "node-1" / name).touch()
             return record.directory / "node-1"
 
 
@@ -44,7 +46,7 @@ def test_the_record_is_private_and_found_without_the_logins_variables(login, tmp
     shutil.rmtree(login)
     assert cluster_node_names() == ["node-1"]
     assert [stat.S_IMODE(path.stat().st_mode) for path in (cluster_file(), cluster_file().parent)] == [0o600, 0o700]
-    processes.down()
+    processes.down(delete=True)
     assert not data_dir.exists()
 
 
@@ -74,14 +76,15 @@ def test_down_keeps_the_data_of_a_running_node(login, is_record_lost):
         shutil.rmtree(login)
     lock = DirectoryLock(data_dir)
     with pytest.raises(DirectoryInUse, match=rf"node-1 \(process {os.getpid()} "):
-        processes.down()
+        processes.down(delete=True)
     assert data_dir.exists()
     lock.release()
-    processes.down()
+    processes.down(delete=True)
     assert not data_dir.exists()
 
 
 def test_the_logins_directory_serves_if_the_home_is_not_writable(login, tmp_path):
     (tmp_path / ".local").touch()
-    record_cluster()
+    with locked_record() as record:
+        record.nodes["node-1"] = {"name": "node-1"}
     assert cluster_file() == login / "meshnode/cluster.json"

@@ -2,7 +2,6 @@
 
 import asyncio
 import json
-from unittest.mock import Mock
 
 import pytest
 
@@ -54,10 +53,11 @@ def test_settings_that_every_node_shares_are_inherited():
     assert set(HOST_SETTINGS) <= fields.keys()
 
 
-async def test_a_bare_connect_beside_an_unresponsive_node_warns(tmp_path, monkeypatch):
+async def test_a_bare_connect_beside_an_unresponsive_node_fails(tmp_path, monkeypatch):
     monkeypatch.setenv("MESHNODE_RUNTIME_DIR", str(tmp_path))
-    monkeypatch.setattr("meshnode.node.blocking.client.log", log := Mock())
     async with CoreNode(Config(port=0)) as server:
-        with registered(server.ready | {"http": "127.0.0.1:1"}, "token"):
-            await asyncio.to_thread(lambda: meshnode.connect().close())
-        assert f"the seed {server.ready['gossip']}" in log.warning.call_args.args[0]
+        with (
+            registered(server.ready | {"http": "127.0.0.1:1"}, "token"),
+            pytest.raises(meshnode.ConfigError, match=f"the seed {server.ready['gossip']}"),
+        ):
+            await asyncio.to_thread(meshnode.connect)

@@ -49,7 +49,7 @@ async def test_workers_scale_up_and_undo_scales_down(node: meshnode.Node) -> Non
     assert (undone["node"], undone["state"], undone["outcome"]) == ("node-1", "undone", "undone by an operator")
     await until(lambda: processes(node) == 1)
     assert node.mesh.me.slots == 2
-    async with httpx.AsyncClient(timeout=TURNS_S) as client:
+    async with httpx.AsyncClient(headers={"Authorization": f"Bearer {node.token}"}, timeout=TURNS_S) as client:
         metrics = (await client.get(f"http://{node.ready['http']}/metrics")).text
     assert 'meshnode_controller_decisions_total{kind="workers",state="undone"} 1.0' in metrics
 

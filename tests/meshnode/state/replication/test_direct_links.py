@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import socket
-from pathlib import Path
 
 import pytest
 
@@ -12,7 +11,6 @@ import meshnode
 from channels import direct_link_pool, outbox
 from channels.framed_tcp import FramedConnection
 from meshnode.node.core import direct_links
-from tests.meshnode.cluster.security.conftest import new_key_file
 from tests.meshnode.nodes import Nodes, writing
 from tests.support.internals import components_of
 from tests.support.waiting import until
@@ -41,9 +39,8 @@ async def start(nodes: Nodes, voters: int, **settings: object) -> meshnode.Node:
 
 
 @pytest.mark.parametrize("encrypted", [False, True], ids=["plain", "encrypted"])
-async def test_writes_use_a_direct_link_and_survive_its_loss(nodes: Nodes, tmp_path: Path, *, encrypted: bool) -> None:
-    key_file = new_key_file(tmp_path / "mesh.key") if encrypted else None
-    client = await start(nodes, 3, direct_links=True, key_file=key_file)
+async def test_writes_use_a_direct_link_and_survive_its_loss(nodes: Nodes, *, encrypted: bool) -> None:
+    client = await start(nodes, 3, direct_links=True, insecure=not encrypted)
     voters = [node for node in nodes.running.values() if node is not client]
     async with writing(lambda number: client.variables.set("x", number)) as acknowledged:
         for _ in range(2):

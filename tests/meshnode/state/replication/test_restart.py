@@ -16,6 +16,7 @@ from consensus.machines.promotions import Promote
 from meshnode.cli.common import warning_output
 from meshnode.cli.connection import http_client
 from meshnode.core import state_freshness
+from meshnode.core.host.node_registry import LocalNode
 from meshnode.core.serialization import pack
 from meshnode.evaluation.scheduler.messages import RunTask
 from meshnode.state.replication.restart import _enforced_state
@@ -41,7 +42,7 @@ async def evaluate(node: meshnode.Node, program: str = "read") -> Any:
 
 async def get(node: meshnode.Node, path: str) -> httpx.Response:
     async with httpx.AsyncClient(timeout=PATIENCE_S, verify=False) as http:
-        return await http.get(f"http://{node.ready['http']}{path}")
+        return await http.get(f"http://{node.ready['http']}{path}", headers={"Authorization": f"Bearer {node.token}"})
 
 
 @pytest.fixture
@@ -74,7 +75,8 @@ async def test_recovered_state_is_used_and_reported_stale(
         assert (await evaluate(node)).score == 100
         assert (await get(node, "/readyz")).text.startswith("ready, but shared state is stale")
         warning_output._command().shown.clear()
-        assert (await asyncio.to_thread(http_client.get, node.ready["http"], "/variables/n"))["stale"]
+        target = LocalNode(node.ready["http"], node.token)
+        assert (await asyncio.to_thread(http_client.get, target, "/variables/n"))["stale"]
         assert "warning: shared state is stale" in capsys.readouterr().err
         for model in ("limited", "paid"):
             with pytest.raises(meshnode.NoLeader, match=r"cannot enforce rate limits and budgets.*no leader"):
