@@ -56,6 +56,16 @@ def test_a_first_seed_says_that_it_has_founded_a_mesh_and_moves_while_that_is_un
     laptop(f"up {laptop.flags} {key} {own} --seed {server.json('members')[0]['address']}")
 
     laptop("down")
-    assert "box founded a mesh, because no other seed" in box(f"up {box.flags} {key} {own}")
+    assert "box founded a mesh, because no seed is in one" in box(f"up {box.flags} {key} {own}")
     laptop("up")
     wait_until(lambda: server.alive() == ["box", "laptop", "server"], "the move")
+
+
+def test_a_first_seed_says_for_whom_it_waits(machines):
+    server, box, _ = machines
+    own, other = (f"127.0.0.1:{one.flags.split()[-1]}" for one in (server, box))
+    server("keygen --out mesh.key")
+    output = server(f"up {server.flags} --mesh-key mesh.key --seed {own} --seed {other} --join-timeout 8", code=1)
+    warning, error = " ".join(output.split()).split("the node did not start")
+    assert f"waiting for {other}" in warning
+    assert f"waiting for {other}" in error

@@ -55,12 +55,12 @@ def fatal_error(path: Path, offset: int) -> str | None:
     return last.removeprefix(_ERROR) if last.startswith(_ERROR) else None
 
 
-def section_warnings(path: Path, offset: int) -> Iterator[str]:
-    """Yield the warnings about sections of its settings that the node has logged after `offset`."""
+def startup_warnings(path: Path, offset: int) -> Iterator[str]:
+    """Yield the warnings about its seeds or sections of its settings that the node has logged after `offset`."""
     for line in _lines_after(path, offset):
         with contextlib.suppress(ValueError, RecursionError):
             match json.loads(line):
-                case {"level": "warning", "section": _, "event": str(warning)}:
+                case {"level": "warning", "event": str(warning), **fields} if fields.keys() & {"section", "seeds"}:
                     yield warning
 
 

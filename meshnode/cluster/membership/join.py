@@ -49,6 +49,7 @@ from meshnode.cluster.membership.seed_outcomes import (
     ip_of,
     is_hopeless,
     possible_members,
+    silent_seeds,
 )
 from meshnode.cluster.membership.swim import Swim
 from meshnode.cluster.membership.udp_transport import GossipTransport, SocketAddress, address_of
@@ -57,11 +58,15 @@ from meshnode.core.addresses import split_address
 from meshnode.core.backoff import backoff_delay
 from meshnode.core.decode_errors import UNDECODABLE
 from meshnode.core.host.setup_advice import start_with
+from meshnode.core.logs import get_logger
 from meshnode.errors import ConfigError, JoinError, MeshError, Unreachable
+
+log = get_logger("meshnode.membership")
 
 _ANSWER_S = 0.6  # timeout of one join request
 _RESEND_S = 0.2
 _ENTER_S = 5.0  # state exchange timeout before trying the next seed; it doubles each time, for slow links
+_RETURN_S = 8.0  # a restarted 0.9.0 member responds like a node without a mesh, but for less time than this
 _BACKOFF_S, _BACKOFF_MAX_S = 0.1, 2.0
 
 _Reply: TypeAlias = JoinResponse | JoinRejection | None
@@ -87,21 +92,23 @@ class SeedJoiner(msgspec.Struct):
     rejecting: set[str] = set()  # the seeds through which retrying cannot help
     _waiting: dict[bytes, asyncio.Future[JoinResponse | JoinRejection]] = {}
     _silent: dict[SocketAddress, SeedFailure] = {}  # cached diagnoses of unresponsive seeds
+    _joining_since: dict[str, float] = {}  # by id, for seeds that do not report whether they have a mesh
     _enter_s: float = _ENTER_S
 
     async def join(self, seeds: Sequence[str], timeout_s: float) -> bool:
         """Join through any seed. Return False if this node should create the mesh instead.
 
-        It should if every seed is its own address, or if it is the first seed and no other is in a mesh yet, so all
-        nodes can share one seed list. With `expect`, the node with the smallest id creates the mesh once that many are
-        up and none is in a mesh. A seed that runs but does not let this node in, as with another key, may be in one.
-        Raises JoinError.
+        A mesh is created only when most seeds, counting this node, report that they are in none. The first seed
+        creates it, so all nodes can share one seed list. With `expect`, the node with the smallest id does, once that
+        many are up. A seed that runs but does not let this node in, as with another key, may be in a mesh, and
+        prevents a new one. Raises JoinError.
         """
         loop = asyncio.get_running_loop()
         deadline = loop.time() + timeout_s
         backoff, rounds = _BACKOFF_S, 0
         reasons: dict[str, Exception] = {}
         members: set[str] = set()
+        reported = ""
         while True:
             earlier, reasons = reasons, {}
             if await self._round(seeds, reasons, deadline):
@@ -120,11 +127,16 @@ class SeedJoiner(msgspec.Struct):
                     reasons = earlier  # the deadline cut this round short, so it saw only timeouts
                 message = describe_failures(seeds, reasons)
                 raise JoinError(f"cannot join through any seed ({message}){self._missing(by_address(seeds, reasons))}")
+            if rounds >= 2 and (missing := self._missing(outcomes)) not in ("", reported):
+                log.warning(f"no mesh has been found or founded yet{missing}", seeds=list(seeds))
+                reported = missing
             await asyncio.sleep(backoff)
             backoff = backoff_delay(backoff, _BACKOFF_MAX_S)
 
     def _should_bootstrap(self, outcomes: dict[str, Exception], rounds: int) -> bool:
         """Return whether this node should create the mesh, given the last round of responses."""
+        if self._lacks_majority(outcomes):
+            return False
         if self.expect is not None:
             joiners = self._joiners(outcomes)
             return len(joiners) >= self.expect and min(joiners) == self.node_id
@@ -132,15 +144,27 @@ class SeedJoiner(msgspec.Struct):
         return all(ours) or (ours[0] and rounds >= 2)
 
     def _joiners(self, outcomes: dict[str, Exception]) -> set[str]:
+        """Return the ids of the nodes that are in no mesh. Each counts once, however many seeds name it."""
         return {self.node_id} | {one.joiner for one in outcomes.values() if isinstance(one, SeedFailure) and one.joiner}
 
+    def _lacks_majority(self, outcomes: dict[str, Exception]) -> bool:
+        return len(self._joiners(outcomes)) <= len(silent_seeds(outcomes))
+
     def _missing(self, outcomes: dict[str, Exception]) -> str:
-        """Return the end of an error message, which names what a new mesh is waiting for."""
-        if self.expect is not None:
-            return f"; {len(self._joiners(outcomes))} of the {self.expect} expected nodes are running, start the others"
+        """Return the end of a message, which names what a new mesh is waiting for."""
+        if self.mesh_id is not None:
+            return ""
+        silent = silent_seeds(outcomes)
+        waiting = f"; waiting for {', '.join(silent)}" if silent else ""
+        running = len(self._joiners(outcomes))
+        if self.expect is not None and running < self.expect:
+            return f"{waiting}; {running} of the {self.expect} expected nodes are running, start the others"
         first, *others = outcomes
+        may_found = self.expect is not None or isinstance(outcomes[first], SeedIsSelf)
+        if may_found and self._lacks_majority(outcomes):
+            return f"{waiting}; a mesh is founded only when most seeds report that they are in none, so start those too"
         is_later_seed = any(isinstance(outcomes[seed], SeedIsSelf) for seed in others)
-        if self.mesh_id is None and is_later_seed and isinstance(outcomes[first], NoNodeFound):
+        if not may_found and is_later_seed and isinstance(outcomes[first], NoNodeFound):
             return f"; only {first}, the first seed or lowest address, founds a new mesh, so start that node too"
         return ""
 
@@ -249,9 +273,17 @@ class SeedJoiner(msgspec.Struct):
         if decoded is None:
             raise await self._diagnose_timeout(address, deadline)
         if isinstance(decoded, JoinRejection):
-            joiner = decoded.node_id if decoded.retry and not decoded.redirect else ""
+            joiner = decoded.node_id if self._is_in_no_mesh(decoded) else ""
             raise SeedFailure(decoded.reason, final=not decoded.retry, joiner=joiner, redirect=decoded.redirect)
         return SeedContact(decoded, address_of(address), over_tcp)
+
+    def _is_in_no_mesh(self, rejection: JoinRejection) -> bool:
+        if not rejection.retry or rejection.redirect:
+            return False
+        if rejection.has_mesh is not None:
+            return not rejection.has_mesh
+        now = asyncio.get_running_loop().time()
+        return now - self._joining_since.setdefault(rejection.node_id, now) > _RETURN_S
 
     async def _request_either_way(self, address: SocketAddress, deadline: float) -> tuple[_Reply, bool]:
         """Send a join request by gossip and to the relay port. Raises SeedIsSelf.
@@ -337,8 +369,9 @@ class SeedJoiner(msgspec.Struct):
             message = f"no answer from {seed}; {hint}"
             if self.network is not None and not _is_loopback(address):
                 message += f" If so, allow outgoing TCP to port {port}"
-            kind = SeedFailure if mechanism else NoNodeFound
-            return kind(message, final=False, hint=hint)
+            if mechanism:
+                return SeedFailure(message, final=False, hint=hint)
+            return NoNodeFound(message, final=False, hint=hint, address=seed)
         self._silent[address] = failure
         return failure
 
@@ -366,15 +399,16 @@ class SeedJoiner(msgspec.Struct):
 
 
 def answer_join(
-    request: JoinRequest, swim: Swim, mesh_id: str | None, *, dials_back: bool = False
+    request: JoinRequest, swim: Swim, mesh_id: str | None, *, has_mesh: bool = True, dials_back: bool = False
 ) -> JoinResponse | JoinRejection:
-    """Build the response to a join request. `mesh_id` is None while this node is still joining."""
+    """Build the response to a join request. `mesh_id` is None while this node is still joining, even its own mesh."""
     me = swim.me
     if swim.is_revoked(request.node_id):
         reason = "the mesh's certificate authority has revoked this node; certify a new data directory to join again"
         return JoinRejection(request.nonce, me.node_id, reason, retry=False)
     if mesh_id is None:
-        return JoinRejection(request.nonce, me.node_id, f"{me.name} is still joining a mesh itself", retry=True)
+        reason = f"{me.name} is still joining a mesh itself"
+        return JoinRejection(request.nonce, me.node_id, reason, retry=True, has_mesh=has_mesh)
     if request.mesh_id and request.mesh_id != mesh_id:
         return JoinRejection(request.nonce, me.node_id, other_mesh(mesh_id, request.mesh_id), retry=False)
     member, record = swim.member(request.node_id), swim.record(request.node_id)

@@ -261,7 +261,8 @@ class JoinResponse(msgspec.Struct, array_like=True, frozen=True, tag=22):
 class JoinRejection(msgspec.Struct, array_like=True, frozen=True, tag=23):
     """A rejected join. `retry` is set if the responder, `node_id`, is still joining itself.
 
-    redirect: the "host:port" of a member to try instead.
+    redirect: the "host:port" of a member to try instead. has_mesh: with `retry`, whether the responder belongs to a
+    mesh, as after a restart; 0.9.0 does not report it.
     """
 
     nonce: bytes
@@ -269,6 +270,7 @@ class JoinRejection(msgspec.Struct, array_like=True, frozen=True, tag=23):
     reason: str
     retry: bool
     redirect: str = ""
+    has_mesh: bool | None = None
 
 
 class DialBackRequest(msgspec.Struct, array_like=True, frozen=True, tag=24):

@@ -13,7 +13,7 @@ from meshnode.core.addresses import is_local_address
 
 
 class SeedFailure(Exception):
-    """A join through one seed failed. `final`: retrying cannot help. `joiner`: the seed's id, if it is joining too.
+    """A join through one seed failed. `final`: retrying cannot help. `joiner`: the seed's id, if it is in no mesh.
 
     redirect: the address of a member to try instead. hint: the likely cause, if the seed did not respond.
     """
@@ -27,7 +27,11 @@ class SeedFailure(Exception):
 
 
 class NoNodeFound(SeedFailure):
-    """Nothing shows that a node runs at the seed's address."""
+    """Nothing shows that a node runs at the seed's `address`, which is empty if the name has none."""
+
+    def __init__(self, reason: str, *, final: bool, hint: str = "", address: str = "") -> None:
+        super().__init__(reason, final=final, hint=hint)
+        self.address = address
 
 
 class SeedIsSelf(Exception):
@@ -73,6 +77,12 @@ def is_hopeless(outcomes: dict[str, Exception]) -> bool:
     """Return whether all other nodes have rejected this one for good. If there are none, a name may yet gain some."""
     others = [one for one in outcomes.values() if not isinstance(one, SeedIsSelf)]
     return bool(others) and all(isinstance(one, SeedFailure) and one.final for one in others)
+
+
+def silent_seeds(outcomes: dict[str, Exception]) -> list[str]:
+    """Return the seeds at which no node was found, with one name for each address."""
+    by_target = {one.address or seed: seed for seed, one in outcomes.items() if isinstance(one, NoNodeFound)}
+    return list(by_target.values())
 
 
 def possible_members(outcomes: dict[str, Exception], earlier: set[str]) -> set[str]:

@@ -208,7 +208,7 @@ class Relay:
         response = self._membership.respond_to_join(request)
         if isinstance(response, JoinResponse) and (self.is_stopping or not self.is_available):
             reason = "it is stopping" if self.is_stopping else "it is looking for a relay itself"
-            return JoinRejection(request.nonce, self._node_id, reason, retry=True)
+            return JoinRejection(request.nonce, self._node_id, reason, retry=True, has_mesh=True)
         return response
 
     async def _attach(self, connection: socket.socket, request: Attach, source: str) -> None:

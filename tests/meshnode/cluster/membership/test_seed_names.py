@@ -3,10 +3,12 @@
 import asyncio
 import random
 import sys
+from types import SimpleNamespace
 
 import pytest
+from msgspec.structs import replace
 
-from meshnode.cluster.membership import seed_outcomes
+from meshnode.cluster.membership import join, seed_outcomes, service
 from meshnode.cluster.membership.udp_transport import UdpTransport
 from meshnode.errors import JoinError
 from tests.meshnode.cluster.membership.mesh import Mesh
@@ -15,7 +17,8 @@ from tests.support.waiting import until
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs several loopback addresses")
 
-HOSTS = ("127.0.0.9", "127.0.0.10", "127.0.0.11")
+HOSTS = A, B, C = ("127.0.0.9", "127.0.0.10", "127.0.0.11")
+D, E = "127.0.0.12", "127.0.0.13"
 
 
 class Site:
@@ -32,9 +35,11 @@ class Site:
         self.lookups += 1
         return [(host, self.port) for host in random.sample(self.hosts, len(self.hosts))]
 
-    async def founds(self, host, timeout_s=60, expect=None):
+    async def founds(self, host, timeout_s=60, expect=None, seeds=None, mesh_id=None):
         peer = await self.mesh.start(host, host=host, port=self.port, join=False)
-        return await peer.membership.join([self.seed], timeout_s, expect=expect)
+        peer.membership.mesh_id = mesh_id
+        seeds = [self.seed] if seeds is None else [f"{one}:{self.port}" for one in seeds]
+        return await peer.membership.join(seeds, timeout_s, expect=expect)
 
 
 @pytest.fixture
@@ -42,7 +47,7 @@ async def site(monkeypatch):
     usual = UdpTransport.resolve
 
     async def resolve(transport, address):
-        return site.resolve() if address == site.seed else await usual(transport, address)
+        return site.resolve() if address == site.seed else await usual(transport, address.removeprefix("alias-"))
 
     monkeypatch.setattr(UdpTransport, "resolve", resolve)
     monkeypatch.setattr(seed_outcomes, "is_local_address", lambda _: False)
@@ -73,6 +78,58 @@ async def test_the_lowest_address_joins_an_existing_mesh(site):
 async def test_the_error_names_the_missing_founder(site):
     with pytest.raises(JoinError, match=f"only {HOSTS[0]}:{site.port}, the first seed"):
         await site.founds(HOSTS[1], timeout_s=3)
+
+
+@pytest.mark.parametrize(
+    ("seeds", "running", "expect", "silent"),
+    [
+        (None, [], None, [B, C]),
+        ([A, B], [], None, [B]),
+        ([A, B, C], [], 1, [B, C]),
+        ([A, f"alias-{A}", B], [], None, [B]),
+        ([A, B, f"alias-{B}", C, D], [B], None, [C, D]),
+        ([A, B, C, D, E], [B], 2, [C, D, E]),
+    ],
+)
+async def test_a_minority_of_the_seeds_waits_and_says_for_whom(site, seeds, running, expect, silent):
+    for host in running:
+        await site.mesh.start(host, host=host, port=site.port, join=False)
+    with pytest.raises(JoinError, match=f"waiting for {', '.join(f'{one}:{site.port}' for one in silent)};"):
+        await site.founds(A, timeout_s=3, expect=expect, seeds=seeds)
+
+
+@pytest.mark.parametrize("seeds", [None, [A, B, C], [A, B, C, f"alias-{C}"]])
+async def test_the_founder_waits_only_until_most_seeds_run(site, seeds, monkeypatch):
+    warnings = []
+    monkeypatch.setattr(join, "log", SimpleNamespace(warning=lambda event, **_: warnings.append(event)))
+    first = asyncio.create_task(site.founds(A, seeds=seeds))
+    await until(lambda: warnings or first.done(), "the warning")
+    assert f"waiting for {B}:{site.port}, " in warnings[0]
+    assert await asyncio.gather(first, site.founds(B, seeds=seeds)) == [True, False]
+
+
+@pytest.fixture(params=["today", "0.9.0"])
+def release(request, monkeypatch):
+    """The release whose rejections the seeds send."""
+
+    def answer_as_before(*arguments, **options):
+        answer = join.answer_join(*arguments, **options)
+        return replace(answer, has_mesh=None) if isinstance(answer, join.JoinRejection) else answer
+
+    if request.param == "0.9.0":
+        monkeypatch.setattr(service, "answer_join", answer_as_before)
+
+
+@pytest.mark.usefixtures("release")
+async def test_a_server_with_a_new_disk_waits_for_those_that_restart_with_it(site):
+    returning = (site.founds(host, mesh_id="m" * 32) for host in (B, C))
+    assert await asyncio.gather(site.founds(A), *returning) == [False] * 3
+    assert {peer.membership.mesh_id for peer in site.mesh.peers} == {"m" * 32}
+
+
+@pytest.mark.usefixtures("release")
+async def test_seeds_of_either_release_help_to_found_a_mesh(site):
+    assert await asyncio.gather(*map(site.founds, HOSTS)) == [True, False, False]
 
 
 async def test_a_server_does_not_wait_for_its_own_other_addresses(site, monkeypatch):
