@@ -65,9 +65,10 @@ class RunPage(msgspec.Struct, array_like=True, frozen=True, tag="run"):
 
 
 class End(msgspec.Struct, array_like=True, frozen=True, tag="end"):
-    """The last record. warnings: what the backup lacks. failure: why it was aborted, which makes it invalid.
+    """The last record. warnings: what it lacks, which makes it incomplete. failure: why it was aborted, and is invalid.
 
-    damaged: the runs that it lacks because they are damaged. unreachable: those of which it met no copy.
+    damaged: the runs that it lacks because they are damaged. unreachable: those of which it met no copy. notes: further
+    warnings, which do not make it incomplete.
     """
 
     runs: int = 0
@@ -75,6 +76,7 @@ class End(msgspec.Struct, array_like=True, frozen=True, tag="end"):
     failure: str = ""
     damaged: list[str] = []
     unreachable: list[str] = []
+    notes: list[str] = []
 
 
 Record: TypeAlias = Header | StateChunk | SpendRows | RunPage | End

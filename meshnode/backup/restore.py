@@ -87,7 +87,7 @@ def verify_backup(file: BinaryIO) -> Contents:
                 if record.next is None:
                     runs.add(record.run_id)
             elif isinstance(record, End):
-                warnings.extend(record.warnings)
+                warnings.extend([*record.warnings, *record.notes])
 
     try:
         machine.restore(state_chunks())  # reads to the end of the file

@@ -1,7 +1,7 @@
 """Remembers the servers that have stopped or died without retiring, and so may return.
 
 The member list forgets them after a while, and a stopped one at every restart. The last voter must still know of them
-when it retires, because they cannot continue without its data, and a backup must warn that it lacks their runs.
+when it retires, because they cannot continue without its data, and a backup is incomplete without their runs.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from meshnode.core.decode_errors import UNDECODABLE
 from meshnode.core.fan_out import request_all
 from meshnode.core.host.atomic_files import write_atomic
 from meshnode.core.host.failed_writes import FailedWrites
-from meshnode.mesh import MemberChange, Mesh, Request
+from meshnode.mesh import Member, MemberChange, Mesh, Request
 
 _FILE = "absent.json"
 _MAX_NAMES = 64  # one is enough to keep the data
@@ -59,7 +59,7 @@ class AbsentServers:
     def apply(self, change: MemberChange) -> None:
         """Follow a membership change."""
         member = change.member
-        may_return = member.role == "node" and not member.diskless
+        may_return = member.role == "node" and not member.diskless and not is_disposable(member)
         if "alive" in (member.state, change.before):  # it has returned, or a successor has its name
             self._removed.discard(member.name)
         if member.retiring or member.state == "alive":
@@ -88,10 +88,15 @@ class AbsentServers:
                 self._failed_writes.clear(self._path)
 
 
+def is_disposable(member: Member) -> bool:
+    """Return whether a node's host is expected to disappear without retiring, like a batch job or a spot instance."""
+    return member.voter == "never" or (member.batch_job and member.voter != "always")
+
+
 async def list_absent_servers(mesh: Mesh) -> set[str]:
     """Return the nodes that are dead or stopped, as far as any live node knows. A client may never have met them."""
     responses = await request_all(mesh, _live_nodes(mesh), ListAbsentServers(), timeout_s=_TIMEOUT_S)
-    nodes = [one for one in mesh.members() if one.role == "node"]
+    nodes = [one for one in mesh.members() if one.role == "node" and not is_disposable(one)]
     absent = {one.name for one in nodes if one.state == "dead" or (one.state == "left" and not one.retiring)}
     removed: set[str] = set()
     for names, removed_names in responses.replies.values():

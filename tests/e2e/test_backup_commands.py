@@ -69,6 +69,22 @@ def test_a_backup_goes_through_pipes(machines):
     assert server("vars get x").split()[0] == "7"
 
 
+def test_an_incomplete_backup_fails_and_replaces_no_file(machines):
+    server, box, _ = machines
+    server(f"up {server.flags}")
+    box(f"join {server.json('invite')['token']} {box.flags}")
+    server("backup nightly")
+    complete = (server.home / "nightly").read_bytes()
+    box("down")  # only the box knows whether it has runs
+    for arguments in ("nightly", "nightly --json"):
+        assert "nightly was not replaced" in server(f"backup {arguments}", code=1)
+    assert (server.home / "nightly").read_bytes() == complete
+    assert "new has everything else" in server("backup new", code=1)
+    assert "they are down: box" in server("restore new --dry-run")
+    with (server.home / "piped").open("wb") as out:
+        assert back_up(server, out, "-")[0] == 1
+
+
 @pytest.mark.slow
 def test_a_stopped_server_is_missed_until_it_is_removed(machines):
     server, box, _ = machines
@@ -83,7 +99,8 @@ def test_a_stopped_server_is_missed_until_it_is_removed(machines):
     server("backup nightly")
     box("down")
     server("restart")
-    assert "they are down: box" in server("backup new")
+    assert "they are down: box" in server("backup new", code=1)
+    assert "is intact" in server("restore new --dry-run")
     assert "was not replaced" in server("backup nightly", code=1)
     with (server.home / "piped").open("wb") as out:
         code, (line,) = back_up(server, out, "-")

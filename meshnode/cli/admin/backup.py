@@ -29,6 +29,7 @@ from meshnode.recovery import Reason
 
 if TYPE_CHECKING:
     from meshnode.backup.ended_runs import EndedRuns
+    from meshnode.backup.records import End
     from meshnode.backup.restore import Contents, Restored
 
 PATH = click.Path(path_type=Path, dir_okay=False)
@@ -44,7 +45,8 @@ def backup(file: str, node: MeshConnection, as_json: bool) -> None:
     """Back up a running mesh to FILE, or to standard output if FILE is -.
 
     The backup has the variables, API keys, limits, spend, promotions, runs and jobs of all live nodes, but no key
-    files. It needs the node's token. FILE is readable by its owner only, and is replaced only by a complete backup.
+    files. It needs the node's token. FILE is readable by its owner only. If anything is missing, as while a node is
+    down, the command exits with 1, and writes FILE only if it does not exist yet.
     """
     from meshnode.backup.records import DamagedBackup, End, read_records
 
@@ -60,7 +62,7 @@ def backup(file: str, node: MeshConnection, as_json: bool) -> None:
                 raise ConfigError(f"{name} is a terminal, and a backup is binary; pipe or redirect it, or name a file")
             if is_stdout:
                 reserve_stdout()
-            with get_stream(node, "/backup") as response:
+            with get_stream(node, "/backup?incomplete=true") as response:
 
                 def copy(count: int) -> bytes:
                     nonlocal size
@@ -72,11 +74,10 @@ def backup(file: str, node: MeshConnection, as_json: bool) -> None:
                     return data
 
                 end = next(record for record in read_records(copy) if isinstance(record, End))
-            if path.is_file() and not is_stdout:  # it may have the last intact copies
-                if end.damaged:
-                    raise _damaged(end.damaged, f"{name} was not replaced, so back up to a new file")
-                if end.unreachable:
-                    raise _unreachable(end.unreachable, f"{name} was not replaced", "back up to a new file")
+            for warning in (*end.warnings, *end.notes):
+                print_status(f"warning: {warning}")
+            if end.warnings and path.is_file() and not is_stdout:  # it may have the last intact copies
+                raise _incomplete(end, f"{name} was not replaced, but a new file would get the rest")
             pending.commit()
     except DamagedBackup as error:
         outcome = "the backup on standard output is unusable" if is_stdout else "no backup was written"
@@ -85,22 +86,16 @@ def backup(file: str, node: MeshConnection, as_json: bool) -> None:
         raise
     except OSError as error:
         raise _unwritable(name, error) from None
-    for warning in end.warnings:
-        print_status(f"warning: {warning}")
-    if is_stdout:  # only the exit code can stop a script from replacing a more complete backup
-        if end.damaged:
-            raise _damaged(end.damaged, f"{name} has everything else")
-        if end.unreachable:
-            raise _unreachable(end.unreachable, "the backup is incomplete", "keep your earlier backup too")
     key_file = _key_file(node)
     if as_json:
-        print_json({"file": name, "bytes": size, "runs": end.runs, "warnings": end.warnings, "key_file": key_file})
-    else:
+        warnings = [*end.warnings, *end.notes]
+        print_json({"file": name, "bytes": size, "runs": end.runs, "warnings": warnings, "key_file": key_file})
+    elif not end.warnings:
         print_status(f"{name} holds the shared state and spend (runs: {end.runs}, {size:,} bytes)")
         if key_file is not None:
             print_status(f"a restored mesh also needs its key, which is not in the backup: keep a copy of {key_file}")
-    if end.damaged:
-        raise _damaged(end.damaged, f"{name} has everything else")
+    if end.warnings:
+        raise _incomplete(end, f"{name} has everything else, so keep your earlier backup too")
 
 
 @click.command()
@@ -255,17 +250,15 @@ def _run_warnings(contents: Contents, done: Restored | None) -> list[str]:
     return warnings
 
 
-def _unreachable(runs: list[str], outcome: str, advice: str) -> MeshError:
+def _incomplete(end: End, outcome: str) -> MeshError:
+    if runs := end.damaged:
+        which = f"run {runs[0]} is" if len(runs) == 1 else f"{len(runs):,} runs, such as {runs[0]}, are"
+        advice = "start the host of another copy, restore an earlier backup, or use `meshnode runs delete`"
+        return StorageError(f"{which} damaged; {outcome}; {advice}", reason=Reason.DAMAGED)
     return MeshError(
-        f"{outcome}, because no copy of {counted(len(runs), 'run')}, such as {runs[0]}, could be read; "
-        f"start their hosts, or {advice}"
+        f"the backup is incomplete: {outcome}; fix what the warnings name, and retire a node that will not return "
+        "with `meshnode raft remove NAME`"
     )
-
-
-def _damaged(runs: list[str], outcome: str) -> StorageError:
-    which = f"run {runs[0]} is" if len(runs) == 1 else f"{len(runs):,} runs, such as {runs[0]}, are"
-    advice = "start the host of another copy, restore an earlier backup, or use `meshnode runs delete`"
-    return StorageError(f"{which} damaged; {outcome}; {advice}", reason=Reason.DAMAGED)
 
 
 def _unwritable(name: str, error: OSError) -> StorageError:

@@ -19,21 +19,17 @@ from collections.abc import AsyncIterator
 
 import msgspec
 from starlette.requests import ClientDisconnect, Request
-from starlette.responses import Response, StreamingResponse
+from starlette.responses import Response
 from starlette.routing import Route
-from starlette.types import Send
 
 from meshnode.core.decode_errors import UNDECODABLE
-from meshnode.core.logs import get_logger
 from meshnode.core.run_warnings import listen_for_warnings
-from meshnode.errors import InvalidInput, MeshError, TooLarge
+from meshnode.errors import InvalidInput, TooLarge
 from meshnode.gateway.http.request_body import BODY_SILENCE_S, parse_body
 from meshnode.jobs.request import HIDDEN_HEADER, JobRequest
 from meshnode.server.client_warnings import client_warnings
 from meshnode.server.responses import json_response
-from meshnode.server.routes import node_of
-
-log = get_logger("meshnode.http")
+from meshnode.server.routes import Download, node_of
 
 MAX_REQUEST_BYTES = 32 << 20
 READ_AHEAD_BYTES = 8 << 20
@@ -111,16 +107,6 @@ async def get_files(request: Request) -> Response:
     return await _download(content, "application/octet-stream")
 
 
-class _Download(StreamingResponse):
-    """A response that stays incomplete if its content fails, so that the server ends the connection."""
-
-    async def stream_response(self, send: Send) -> None:
-        try:
-            await super().stream_response(send)
-        except MeshError as error:
-            log.warning("a download broke off", error=str(error))
-
-
 async def _download(content: AsyncIterator[bytes], media_type: str) -> Response:
     """Read the beginning of the content before responding, so that damage there gets an error response."""
     head = bytearray()
@@ -135,7 +121,7 @@ async def _download(content: AsyncIterator[bytes], media_type: str) -> Response:
         async for data in content:
             yield data
 
-    return _Download(body(), media_type=media_type, headers=_DOWNLOAD)
+    return Download(body(), media_type=media_type, headers=_DOWNLOAD)
 
 
 async def _chunks(request: Request) -> AsyncIterator[bytes]:

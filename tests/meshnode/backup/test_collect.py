@@ -1,13 +1,18 @@
 """What a backup has and warns of while servers are stopped or disks are full."""
 
+import io
 import sqlite3
 from contextlib import closing
 
+import httpx
 import pytest
 
+from meshnode.backup import run_pages
 from meshnode.backup.records import RunPage, SpendRows
+from meshnode.backup.restore import verify_backup
 from meshnode.cluster.absent_servers import discard_absent_server
 from meshnode.core.fan_out import alive_peers
+from meshnode.errors import StorageError
 from meshnode.models.limits import spend_replication
 from meshnode.models.request_types import Origin, Usage
 from meshnode.storage import open_runs
@@ -147,3 +152,46 @@ async def test_a_removed_server_is_not_named_but_its_successor_is(nodes, tmp_pat
     await nodes.running.pop("b").stop()
     await until(lambda: all(successor.node_id not in alive_peers(one.mesh) for one in (first, newcomer)), "its stop")
     assert await warnings_of(first) == [DOWN]
+
+
+@pytest.mark.parametrize("kind", ["spot instance", "batch job"])
+async def test_a_short_lived_node_does_not_make_a_backup_incomplete(nodes, tmp_path, monkeypatch, kind):
+    first = await nodes.start("a", data_dir=tmp_path / "a")
+    if kind == "batch job":
+        monkeypatch.setenv("SLURM_JOB_ID", "1")
+    await nodes.start("b", data_dir=tmp_path / "b", voter="auto" if kind == "batch job" else "never")
+    await nodes.running.pop("b").stop()
+    await has_left(first, "b")
+    end = (await take(first))[-1]
+    assert (end.warnings, end.notes) == ([], ["these short-lived nodes are down, and may have attached runs: b"])
+
+
+@pytest.mark.parametrize("fault", ["node down", "spend unreadable", "store broken"])
+async def test_over_http_an_incomplete_backup_is_an_error_unless_it_was_requested(nodes, tmp_path, monkeypatch, fault):
+    (tmp_path / "token").write_text("t" * 40)
+    (tmp_path / "token").chmod(0o600)
+    node = await nodes.start("a", data_dir=tmp_path / "a", http=True, token_file=tmp_path / "token")
+
+    async def download(**params):
+        async with httpx.AsyncClient(headers={"authorization": f"Bearer {'t' * 40}"}, timeout=60) as client:
+            response = await client.get(f"http://{node.ready['http']}/backup", params=params)
+        return verify_backup(io.BytesIO(response.raise_for_status().content))
+
+    def fail(*_):
+        raise StorageError("disk error")
+
+    assert (await download()).warnings == []
+    if fault == "node down":
+        await nodes.start("b", data_dir=tmp_path / "b")
+        await nodes.running.pop("b").stop()
+        await has_left(node, "b")
+    elif fault == "spend unreadable":
+        spend(node)
+        with closing(sqlite3.connect(tmp_path / "a/spending.db")) as database:
+            database.execute("DROP TABLE copies")
+    else:
+        monkeypatch.setattr(run_pages, "list_runs", fail)
+    with pytest.raises(httpx.HTTPStatusError if fault == "node down" else httpx.RemoteProtocolError):
+        await download()
+    if fault != "store broken":
+        assert (await download(incomplete="true")).warnings
