@@ -343,6 +343,20 @@ class Ledger:
         for name in self._rules:
             self._index(name)
 
+    def keep_spending(self, later: Ledger, log_ms: int) -> None:
+        """Take over the greater spending from a later ledger, which must not be used afterward. The limits stay."""
+        for name, account in (self._state.accounts | self.closed).items():
+            if (newer := later.find(name)) is None:
+                continue
+            for index, period in newer.periods.items():
+                # The leases of a recreated account belong to other period ids, so only their spending counts.
+                kept = period if newer.number == account.number else Period(gone=period.spent())
+                own_index = self.period(name, index % (1 << _PERIOD_BITS))
+                if kept.spent() >= account.periods.get(own_index, Period()).spent():
+                    account.periods[own_index] = kept
+                    for lease in kept.purses.values():
+                        lease.heard_ms = min(lease.heard_ms, log_ms)  # log time goes back too
+
     def _index(self, account: str) -> None:
         names = sorted(name for name in {account, *self._spellings.pop(account.lower(), ())} if name in self._rules)
         if names:

@@ -1,6 +1,9 @@
 """Backups of a running mesh, and their restoration into a stopped node.
 
-records     the file format                    collect     gathers the records from all live nodes
-run_pages   copies runs between stores         restore     verifies a file, and starts a new epoch from it
-ended_runs  the results that a restore keeps
+records       the file format
+collect       gathers the records from all live nodes
+run_pages     copies runs between stores
+later_states  what a data directory knows of the time after a backup
+ended_runs    the results that a restore keeps
+restore       verifies a file, and starts a new epoch from it
 """

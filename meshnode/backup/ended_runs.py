@@ -1,26 +1,25 @@
 """Finds the detached runs that have ended since a backup, so that restoring it neither repeats nor overwrites them.
 
 The run store shows that a run is done. It does not tell a canceled run from an interrupted one, and knows nothing of
-runs on other hosts. Those outcomes come from the state that the restore replaces, if the node still has it.
+runs on other hosts. Those outcomes come from the state that the restore replaces, if the node still has it. Any other
+run waits for the hosts of its other copies; see `meshnode.detached.restored_runs`.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from pathlib import Path
 
 from msgspec.structs import replace
 
 from consensus.machines.runs import ACTIVE, UNFINISHED, Copy, RunRecord, RunRecords
+from meshnode.backup.later_states import LaterStates
 from meshnode.detached.inputs import RESULT
 from meshnode.detached.messages import LiveProgress
 from meshnode.detached.restored_runs import FAILED_LATER
-from meshnode.detached.stored_status import STATUS_PART, part_in, status_in
-from meshnode.errors import InvalidInput, MeshError, StorageError
+from meshnode.detached.stored_status import STATUS_PART, AwaitedHosts, part_in, status_in
+from meshnode.errors import InvalidInput, StorageError
 from meshnode.recovery import Reason
-from meshnode.state.wal.disaster_recovery import replay_log
-from meshnode.state.wal.epochs import RAFT
 from meshnode.storage.copies import Section
 from meshnode.storage.runs import Run
 from meshnode.storage.sql_copies import SqlCopies
@@ -39,60 +38,77 @@ class EndedRuns:
     """The runs that have ended since a backup.
 
     records: their records with the later outcomes, by id. kept: those whose copy in this store is newer than the
-    backup's. elsewhere: those whose copies are on other hosts. repeated: runs that are done, but whose copy this
-    host has lost. They run again unless `meshnode.detached.restored_runs` finds another.
+    backup's. elsewhere: those whose copies are on other hosts.
+
+    Of the runs that are unfinished in the backup and have no such outcome: paused: those that must not continue by
+    themselves, because a user has stopped them or their result is lost. awaited: the hosts that may know more, by run.
     """
 
     records: dict[str, RunRecord] = field(default_factory=dict)
     kept: set[str] = field(default_factory=set)
     elsewhere: set[str] = field(default_factory=set)
-    repeated: list[str] = field(default_factory=list)
+    paused: set[str] = field(default_factory=set)
+    awaited: dict[str, AwaitedHosts] = field(default_factory=dict)
 
 
 def find_ended_runs(
-    records: RunRecords, saved: Mapping[str, SavedRun], store: SqlCopies, own: Copy, data_dir: Path
+    records: RunRecords, saved: Mapping[str, SavedRun], store: SqlCopies, own: Copy, states: LaterStates
 ) -> EndedRuns:
-    """Compare a backup's records and runs with a stopped node's store and state. Raises StorageError."""
-    replaced = _replaced_records(data_dir)
+    """Compare a backup's records and runs with a stopped node's store and states. Raises StorageError."""
     ended = EndedRuns()
     for record in records:
         run_id = record.run_id
         if record.status == "deleted" or (run_id not in saved and record.status not in UNFINISHED):
             continue
-        later = replaced.get(run_id)
-        if later is not None and later.status == "deleted":  # a restore undoes a deletion
-            later = None
+        newest = states.record_of(run_id)
+        later = None if newest is None or newest.status == "deleted" else newest  # a restore undoes a deletion
         is_listed = later is None or later.has_copy_in(own.store)  # any other copy may be incomplete
         outcome = _stored_outcome(record, saved.get(run_id), later, store) if is_listed else None
         if outcome is not None:
             ended.records[run_id] = outcome
             ended.kept.add(run_id)
-        elif later is None or not _has_ended_since(record, later):
+        elif later is not None and _has_ended_since(record, later):
+            if not is_listed and all(copy.node != own.node for copy in later.copies):
+                ended.records[run_id] = later
+                ended.elsewhere.add(run_id)
+            elif later.status != "done":  # it has no newer files, as when it was still queued
+                ended.records[run_id] = replace(record, status=later.status, reason=later.reason)
+        if run_id in ended.records or record.status not in UNFINISHED:
             continue
-        elif not is_listed and all(copy.node != own.node for copy in later.copies):
-            ended.records[run_id] = later
-            ended.elsewhere.add(run_id)
-        elif later.status == "cancelled":  # it has no newer files, as when it was still queued
-            ended.records[run_id] = replace(record, status="cancelled", reason=later.reason)
-        elif later.status == "done":
-            ended.repeated.append(run_id)
+        awaited = _stored_awaited(store, run_id) or _other_hosts(newest or record, own, states)
+        if awaited is not None:
+            ended.awaited[run_id] = awaited
+        if newest is not None and (_is_stopped_by_user(newest) or (newest.status == "done" and awaited is None)):
+            ended.paused.add(run_id)
     return ended
+
+
+def _is_stopped_by_user(record: RunRecord) -> bool:
+    return record.status in ("cancelled", "deleted") or (record.status == "paused" and not record.reason)
+
+
+def _other_hosts(record: RunRecord, own: Copy, states: LaterStates) -> AwaitedHosts | None:
+    """Return the hosts of a run's other copies. One of them may be the lost host that a new directory replaces."""
+    nodes = [copy.node for copy in record.copies if copy.node != own.node and copy.store != own.store]
+    max_silent = 1 if states.is_new and len(nodes) == len(record.copies) else 0
+    return AwaitedHosts(nodes, max_silent) if len(nodes) > max_silent else None
+
+
+def _stored_awaited(store: SqlCopies, run_id: str) -> AwaitedHosts | None:
+    """Return the hosts for which a run is still waiting after an earlier restore."""
+    try:
+        awaited = status_in(store.read(run_id, "parts", STATUS_PART - 1)).awaited
+    except StorageError as error:
+        if error.reason in (Reason.NO_COPY, Reason.DAMAGED):
+            return None
+        raise
+    return None if awaited is None else replace(awaited, has_paused=False)
 
 
 def _has_ended_since(record: RunRecord, later: RunRecord) -> bool:
     if later.status == "done":
         return record.status != "done" or record.score != later.score  # a retry can change the score
     return record.status in ACTIVE and later.status in ("failed", "cancelled")
-
-
-def _replaced_records(data_dir: Path) -> RunRecords:
-    if not (data_dir / RAFT).is_dir():
-        return RunRecords()
-    try:
-        machine, _ = replay_log(data_dir)
-    except (MeshError, OSError):  # damage may be the reason for the restore
-        return RunRecords()
-    return machine.runs
 
 
 def _stored_outcome(

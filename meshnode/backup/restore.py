@@ -1,8 +1,8 @@
 """Restores a backup into a stopped node, which becomes the only voter of a new epoch of the backup's mesh.
 
 The whole file is verified first. Runs and spend records are then merged into the node's stores, and the state is
-replaced last, so a restore that is interrupted can be repeated. A run that has ended since the backup stays as it
-is; see `ended_runs`.
+replaced last, so a restore that is interrupted can be repeated. Revocations and spending since the backup stay
+(`later_states`), and so does a run that has ended since (`ended_runs`).
 """
 
 from __future__ import annotations
@@ -23,12 +23,13 @@ from consensus.machines.composite import Machine, SnapshotRefused
 from consensus.machines.runs import ACTIVE, Copy
 from meshnode.backup import run_pages
 from meshnode.backup.ended_runs import EndedRuns, SavedRun, find_ended_runs
+from meshnode.backup.later_states import KeyChanges, keep_revocations, read_later_states
 from meshnode.backup.records import DamagedBackup, End, Header, RunPage, SpendRows, StateChunk, read_records
 from meshnode.core.decode_errors import UNDECODABLE
 from meshnode.core.host.atomic_files import write_atomic
 from meshnode.core.host.directory_lock import refuse_if_in_use
 from meshnode.core.node_identity import PEERS_FILE, REVOKED_FILE, load_identity, load_mesh_id, verify
-from meshnode.detached.stored_status import STATUS_PART, part_in, status_in
+from meshnode.detached.stored_status import STATUS_PART, AwaitedHosts, part_in, status_in, status_part
 from meshnode.errors import ConfigError, InvalidInput, StorageError
 from meshnode.evaluation.request_rows import KIND as JOB
 from meshnode.models.limits.spend_database import SpendDatabase
@@ -56,12 +57,17 @@ class Contents:
 
 @dataclass(frozen=True)
 class Restored:
-    """The result of a restore. `aside` is the new location of the node's earlier state."""
+    """The result of a restore. `aside` is the new location of the node's earlier state.
+
+    knows_later_state: that state was intact, and not older than the backup.
+    """
 
     node_id: str
     epoch: int
     aside: Path | None
     ended: EndedRuns
+    keys: KeyChanges
+    knows_later_state: bool
 
 
 def verify_backup(file: BinaryIO) -> Contents:
@@ -120,10 +126,14 @@ def restore_backup(file: BinaryIO, contents: Contents, data_dir: Path, runs_url:
             store.enable_chunks()
         epochs = _next_epochs(contents, store.fences() if isinstance(store, SqlCopies) else {})
         own = Copy(store_id, node_id)
+        later = read_later_states(data_dir, header.mesh_id, node_id, contents.machine.index)
+        keys = keep_revocations(contents.machine, later, header.created)
+        for state in reversed(later.machines):
+            contents.machine.ledger.keep_spending(state.ledger, contents.machine.log_ms)
         ended = EndedRuns()
         if isinstance(store, SqlCopies):
             _fence(store, epochs, contents.runs)  # so that no node which shares the store ends a run after the check
-            ended = find_ended_runs(contents.machine.runs, contents.detached, store, own, data_dir)
+            ended = find_ended_runs(contents.machine.runs, contents.detached, store, own, later)
             _fence(store, epochs, ended.kept - contents.runs)
         written = contents.runs - ended.kept - ended.elsewhere
         spend = stack.enter_context(closing(SpendDatabase(data_dir)))
@@ -147,9 +157,11 @@ def restore_backup(file: BinaryIO, contents: Contents, data_dir: Path, runs_url:
                     f"another node removed run {min(removed)} during the restore; stop the nodes that share this run "
                     "store, and restore again"
                 )
+            for run_id in written & ended.awaited.keys():
+                _store_awaited(store, run_id, ended.awaited[run_id])
             _take_over_runs(contents.machine, written | ended.kept, own, epochs, ended)
         epoch, aside = start_epoch(data_dir, header.mesh_id, node_id, contents.machine, header.term)
-        return Restored(node_id, epoch, aside, ended)
+        return Restored(node_id, epoch, aside, ended, keys, later.is_complete)
 
 
 def _merge_spend(database: sqlite3.Connection, record: SpendRows) -> None:
@@ -184,11 +196,18 @@ def _fence(store: SqlCopies, epochs: dict[str, int], run_ids: Set[str]) -> None:
             store.put_copy(run_id, fence_of(epochs[run_id]), [])
 
 
+def _store_awaited(store: SqlCopies, run_id: str, awaited: AwaitedHosts) -> None:
+    status = status_in(store.read(run_id, "parts", STATUS_PART - 1))
+    store.put_copy(run_id, store.fences(run_id)[run_id], [status_part(replace(status, awaited=awaited))])
+
+
 def _take_over_runs(machine: Machine, stored: Set[str], copy: Copy, epochs: dict[str, int], ended: EndedRuns) -> None:
     """Make the restored copy the only one of each stored run. The mesh adds a second one, and resumes the run."""
-    current = [ended.records.get(record.run_id, record) for record in machine.runs]
     records = []
-    for record in current:
+    for saved in machine.runs:
+        record = ended.records.get(saved.run_id, saved)
+        if record.run_id in ended.paused:
+            record = replace(record, status="paused", reason="")
         if record.run_id in stored:
             status = "queued" if record.status in ACTIVE else record.status
             epoch = epochs[record.run_id]

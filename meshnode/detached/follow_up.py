@@ -17,6 +17,7 @@ from meshnode.core.logs import get_logger
 from meshnode.detached.local_store import LocalStore
 from meshnode.detached.notifications import WEBHOOK_PART, deliver, message_of
 from meshnode.detached.ownership import RunOwnership
+from meshnode.detached.pauses import is_awaiting_hosts
 from meshnode.detached.status import poll_owner, status_of
 from meshnode.detached.stored_status import StoredStatus, load_status, part_in
 from meshnode.errors import MeshError
@@ -130,6 +131,9 @@ class RunFollowUp:
             self._notify(record, stored, url.decode(), event)
         if may_resume and record.owner == self._mesh.me.node_id:
             await self._resume_if_room(record, stored)
+        if is_awaiting_hosts(record):
+            self._ownership.claim(record)  # which asks them, once they are back
+            return False
         return not (is_active or is_due or may_resume)
 
     def _notify(self, record: RunRecord, stored: StoredStatus, url: str, event: str) -> None:

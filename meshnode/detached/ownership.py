@@ -19,7 +19,7 @@ from msgspec.structs import replace
 from channels.rng import chance
 from channels.text import readable
 from consensus.machines.runs import ACTIVE, ClaimRun, Copy, ReportRun, RunRecord
-from meshnode.core.fan_out import request_all
+from meshnode.core.fan_out import alive_peers, request_all
 from meshnode.core.logs import get_logger
 from meshnode.core.text.redaction import hide_in_text
 from meshnode.detached.children import pause_job
@@ -35,10 +35,10 @@ from meshnode.detached.messages import (
 )
 from meshnode.detached.pauses import Pause, PauseCause, budget_pause, budget_reason, plain_pause
 from meshnode.detached.placement import Placement
-from meshnode.detached.restored_runs import adopt_later_outcome, collect_later_responses
+from meshnode.detached.restored_runs import collect_later_responses, defer_to_other_hosts
 from meshnode.detached.run_traits import RunTraits
 from meshnode.detached.status import POLL_S
-from meshnode.detached.stored_status import STATUS_PART, StatusWriter
+from meshnode.detached.stored_status import StatusWriter, load_status
 from meshnode.detached.transfer import serve_writes
 from meshnode.errors import (
     AppError,
@@ -308,7 +308,9 @@ class RunOwnership:
 
     async def _own(self, seen: RunRecord, amend: Amend | None = None) -> None:
         """Claim a run, execute it if it is active, and make sure that it has two copies."""
-        await self._store.read(seen.run_id, "parts", STATUS_PART - 1)  # do not claim with a broken store
+        awaited = (await load_status(self._store, seen.run_id)).awaited  # also, do not claim with a broken store
+        if seen.status == "paused" and awaited is not None and awaited.missing(alive_peers(self._mesh)):
+            return
         own = Copy((await self._store.identify()).id, self._mesh.me.node_id)
         record = await self._mesh.state.propose(ClaimRun(seen.run_id, seen.epoch, own))
         assert isinstance(record, RunRecord)
@@ -322,8 +324,8 @@ class RunOwnership:
         stored = StatusWriter(record, writer, progress, lambda: self.notified.get(record.run_id))
         must_back_off = False
         try:
-            if await adopt_later_outcome(self._mesh, record, writer):
-                log.info("a restored run has ended since the backup", run=record.run_id)
+            if await defer_to_other_hosts(self._mesh, record, writer):
+                log.info("a restored run has or may have ended since the backup", run=record.run_id)
             elif is_running:
                 log.info("coordinating a run", run=record.run_id, epoch=record.epoch)
                 status, reason = await self._coordinate(record, writer, owned, stored)

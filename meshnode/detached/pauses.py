@@ -20,6 +20,9 @@ from meshnode.models.limits.accounts import format_limit, name_of
 from meshnode.models.limits.budget_refusals import BudgetRefusal, advised_limit, limit_command
 from meshnode.models.limits.run_budget import account_of_run, advised_run_budget
 
+#: The start of the reason for a pause with the cause `RESTORE`.
+AWAITING_HOSTS = "it may have ended after the restored backup, on a host that has not responded: "
+
 
 class PauseCause(enum.StrEnum):
     """The values of `Pause.cause`."""
@@ -33,6 +36,7 @@ class PauseCause(enum.StrEnum):
     UNMETERED_REQUEST = "unmetered_request"  # no price would help, as for an image
     LIMIT = "limit"  # another limit can never admit a request
     INTERRUPTIONS = "interruptions"  # outages or lost hosts have restarted a job without progress
+    RESTORE = "restore"  # a host that may have its result has not responded since a restore
     UNKNOWN = "unknown"  # an earlier release has paused the run, or the details are unreachable
 
 
@@ -58,6 +62,7 @@ _ADVICE: Mapping[str, str] = {
     PauseCause.UNMETERED_REQUEST: "submit it again with --reuse {run} and the option that the reason names",
     PauseCause.LIMIT: "after raising that limit, continue with `meshnode runs resume {run}`",
     PauseCause.INTERRUPTIONS: "after fixing that, continue with `meshnode runs resume {run}`",
+    PauseCause.RESTORE: "start that host, or repeat the run from the backup with `meshnode runs resume {run}`",
     PauseCause.UNKNOWN: "continue with `meshnode runs resume {run}`; if its budget is used up, raise --budget-usd",
 }
 
@@ -73,7 +78,14 @@ def pause_of(record: RunRecord, stored: Pause | None) -> Pause | None:
         return None
     if not record.reason:
         return plain_pause(record.run_id, PauseCause.USER)
+    if is_awaiting_hosts(record):
+        return plain_pause(record.run_id, PauseCause.RESTORE)
     return stored or plain_pause(record.run_id, PauseCause.UNKNOWN)
+
+
+def is_awaiting_hosts(record: RunRecord) -> bool:
+    """Return whether a restored run is paused until its other hosts respond."""
+    return record.status == "paused" and record.reason.startswith(AWAITING_HOSTS)
 
 
 async def budget_pause(mesh: Mesh, run_id: str, error: BudgetUsedUp, refusals: Sequence[BudgetRefusal]) -> Pause:

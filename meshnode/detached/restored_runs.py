@@ -1,27 +1,37 @@
 """Gives a restored run the outcome or the responses that it got after the backup, so that its work is not repeated.
 
 A restore lists only the backup's copy of each run. Other nodes keep their later copies until the run has two again.
+
+The restore also stores which nodes had the other copies (`AwaitedHosts`). Until they respond, an unfinished run is
+paused and gets no second copy, because either would replace their result. A user who resumes it ends that wait.
 """
 
 from __future__ import annotations
 
+import asyncio
 from typing import Literal, NamedTuple
 
-from consensus.machines.runs import ControlRun, Copy, ReportRun, RunRecord
-from meshnode.core.fan_out import alive_peers, request_all
+from msgspec.structs import replace
+
+from consensus.machines.runs import UNFINISHED, ControlRun, Copy, ReportRun, RunRecord
+from meshnode.core.fan_out import Responses, alive_peers, request_all
 from meshnode.core.logs import get_logger
 from meshnode.detached.copy_writer import CopyWriter
 from meshnode.detached.inputs import RESULT
 from meshnode.detached.local_store import LocalStore
 from meshnode.detached.messages import IdentifyStore, LiveProgress, ReadCopy
-from meshnode.detached.stored_status import STATUS_PART, load_status, part_in, status_in
+from meshnode.detached.pauses import AWAITING_HOSTS, is_awaiting_hosts
+from meshnode.detached.status import node_name
+from meshnode.detached.stored_status import STATUS_PART, AwaitedHosts, load_status, part_in, status_in, status_part
 from meshnode.errors import MeshError, MeshTimeout, Unreachable
 from meshnode.mesh import Mesh
+from meshnode.recovery import Reason
 from meshnode.storage.copies import RUN_EPOCH_GAP, Delta
 
 log = get_logger("meshnode.detached")
 
 READ_S = 10.0
+REJOIN_S = 10.0  # how long a restored node may take to find the hosts that are up
 FAILED_LATER = "it failed after the backup from which the mesh was restored"
 
 
@@ -33,24 +43,71 @@ class _LaterCopy(NamedTuple):
     progress: LiveProgress
 
 
-async def adopt_later_outcome(mesh: Mesh, record: RunRecord, writer: CopyWriter) -> bool:
-    """Replace a claimed run's copy with one that has ended since the backup, and return whether there is one."""
+async def defer_to_other_hosts(mesh: Mesh, record: RunRecord, writer: CopyWriter) -> bool:
+    """Give a claimed run the outcome that it got after the backup, or hold it while that is unknown.
+
+    Return False if its owner may continue and copy it.
+    """
     if record.status == "cancelled" or not _may_be_behind(record):
         return False
-    later = await _find_later_copy(mesh, record.run_id, writer.store)
-    if later is None:
-        return False
-    if later.state == "done" and record.status in ("paused", "failed"):
-        await mesh.state.propose(ControlRun(record.run_id, "resume"))  # only a running run can be reported as done
+    awaited = (await load_status(writer.store, record.run_id)).awaited
+    is_running = record.status == "running"
+    if awaited is None or record.status not in UNFINISHED or (is_running and awaited.has_paused):
+        awaited = AwaitedHosts([])
+    await _wait_until_alive(mesh, awaited)
+    histories = await request_all(mesh, _peers(mesh), ReadCopy(record.run_id, "history"), timeout_s=READ_S)
+    if (later := await _find_later_copy(mesh, record.run_id, writer.store, histories)) is not None:
+        if awaited.has_paused:  # in case that host stops again before the run is resumed
+            await _save_awaited(record, writer, replace(awaited, has_paused=False))
+        await _adopt(mesh, record, writer, later)
         return True
+    without_copy = [peer for peer, error in histories.errors.items() if error.reason == Reason.NO_COPY]
+    if missing := awaited.missing([*histories.replies, *without_copy, mesh.me.node_id]):
+        if is_running:
+            reason = AWAITING_HOSTS + ", ".join(node_name(mesh, node) for node in missing)
+            await mesh.state.propose(ReportRun(record.run_id, record.epoch, "paused", reason))
+            await _save_awaited(record, writer, replace(awaited, has_paused=True))
+        return True
+    if is_awaiting_hosts(record):
+        await _resume(mesh, record)
+        return True
+    return False
+
+
+async def _wait_until_alive(mesh: Mesh, awaited: AwaitedHosts) -> None:
+    clock = asyncio.get_running_loop().time
+    deadline = clock() + REJOIN_S
+    while clock() < deadline:
+        if not awaited.missing(alive_peers(mesh)):
+            return
+        await asyncio.sleep(0.1)
+
+
+async def _save_awaited(record: RunRecord, writer: CopyWriter, awaited: AwaitedHosts) -> None:
+    status = await load_status(writer.store, record.run_id)
+    await writer.write(Delta(parts=[status_part(replace(status, awaited=awaited))]))
+
+
+async def _resume(mesh: Mesh, record: RunRecord) -> None:
+    await mesh.state.barrier("linearizable")
+    if mesh.state.machine.runs.get(record.run_id) == record:  # no user has paused it meanwhile
+        await mesh.state.propose(ControlRun(record.run_id, "resume"))
+
+
+async def _adopt(mesh: Mesh, record: RunRecord, writer: CopyWriter, later: _LaterCopy) -> None:
+    """Replace a claimed run's copy with one that has ended since the backup."""
+    if is_awaiting_hosts(record) or (later.state == "done" and record.status in ("paused", "failed")):
+        await _resume(mesh, record)  # only a running run can be reported as ended
+        return
     await writer.defer_to(later.copy)
     reason = FAILED_LATER if later.state == "failed" else ""
     progress = later.progress
     await mesh.state.propose(ReportRun(record.run_id, record.epoch, later.state, reason, progress.done, progress.score))
-    return True
 
 
-async def _find_later_copy(mesh: Mesh, run_id: str, store: LocalStore) -> _LaterCopy | None:
+async def _find_later_copy(
+    mesh: Mesh, run_id: str, store: LocalStore, histories: Responses[Delta]
+) -> _LaterCopy | None:
     """Return the latest copy on a peer that is done or has failed, if it supersedes the one in this store."""
 
     async def read_part(peer: str, number: int) -> Delta:
@@ -61,7 +118,6 @@ async def _find_later_copy(mesh: Mesh, run_id: str, store: LocalStore) -> _Later
     if own_state in ("done", "failed"):
         least_epoch += 1
     found = None
-    histories = await request_all(mesh, _peers(mesh), ReadCopy(run_id, "history"), timeout_s=READ_S)
     for peer, history in histories.replies.items():
         state = None if history.run is None else history.run.state
         if state == "done":

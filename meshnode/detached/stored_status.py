@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 
 import msgspec
 from msgspec.structs import replace
@@ -29,11 +29,28 @@ SAVE_S = 10.0
 GAP_S = 30.0  # a wait outlasts this long without a reason, since retries and takeovers hide the reason briefly
 
 
+class AwaitedHosts(msgspec.Struct, frozen=True):
+    """The nodes that may have a later outcome of a restored run; see `restored_runs`.
+
+    max_silent: how many of them need not respond. has_paused: the run was paused for them, so a user has decided if it
+    is running again.
+    """
+
+    nodes: list[str]
+    max_silent: int = 0
+    has_paused: bool = False
+
+    def missing(self, responding: Collection[str]) -> list[str]:
+        """Return the silent nodes, if there are too many."""
+        silent = [node for node in self.nodes if node not in responding]
+        return silent if len(silent) > self.max_silent else []
+
+
 class StoredStatus(msgspec.Struct, frozen=True):
     """The latest status that an owner has stored.
 
     epoch: that of the latest execution. refusals: the shared budgets that paused it. notified: the last event that was
-    posted to its webhook. pause: why that execution paused itself.
+    posted to its webhook. pause: why that execution paused itself. awaited: set by a restore.
     """
 
     epoch: int = 0
@@ -41,6 +58,7 @@ class StoredStatus(msgspec.Struct, frozen=True):
     refusals: Sequence[BudgetRefusal] = ()
     notified: str = ""
     pause: Pause | None = None
+    awaited: AwaitedHosts | None = None
 
 
 def part_in(page: Delta, number: int) -> bytes | None:
@@ -64,10 +82,11 @@ def decode_status(data: bytes | None) -> StoredStatus:
 
 def first_status(warnings: list[str]) -> Part:
     """Return the status of a run whose submission has warnings."""
-    return _as_part(StoredStatus(progress=LiveProgress(warnings=warnings)))
+    return status_part(StoredStatus(progress=LiveProgress(warnings=warnings)))
 
 
-def _as_part(status: StoredStatus) -> Part:
+def status_part(status: StoredStatus) -> Part:
+    """Encode a status."""
     return Part(STATUS_PART, to_json(msgspec.to_builtins(status)))
 
 
@@ -118,7 +137,7 @@ class StatusWriter:
         if self._record.status == "running":
             self._live.waiting_since = None if stored.progress is None else stored.progress.waiting_since
             stored = replace(stored, epoch=self._record.epoch, refusals=(), pause=None)
-        await self._save(stored)
+        await self._save(replace(stored, awaited=None))
 
     async def watch(self) -> None:
         """Time the run's waits and store its progress periodically, until cancelled."""
@@ -154,5 +173,5 @@ class StatusWriter:
     async def _save(self, status: StoredStatus) -> None:
         status = replace(status, notified=self._notified() or status.notified)
         if status != self._stored:
-            await self._writer.write(Delta(parts=[_as_part(status)]))
+            await self._writer.write(Delta(parts=[status_part(status)]))
             self._stored = status

@@ -143,3 +143,25 @@ def test_jobs_that_have_ended_since_keep_their_files_after_a_key_rotation(machin
     assert saved("after") == before
     assert all(server.json(f"runs status {name}")["status"] == name for name in ("done", "failed", "cancelled"))
     assert server.json("models limit")["limits"] == []
+
+
+@pytest.mark.slow
+def test_a_restore_revives_no_kind_of_credential(machines):
+    server, box, _ = machines
+    server(f"up {server.flags}")
+    server("models key add leaked")
+    invitation = server.json("invite")["token"]
+    server("backup nightly")
+    server("models key revoke leaked")
+    server("models key shared rotate")
+    server("keys rotate")  # which also revokes the invitation
+    keys = {file: file.read_bytes() for file in server.home.rglob("*.key")}
+    assert {"mesh.key", "model.key"} <= {file.name for file in keys}
+
+    server("down")
+    restored = server.json("restore nightly")
+    assert (restored["revoked_keys"], restored["warnings"]) == (["leaked"], [])
+    server("up")
+    assert "leaked" not in server("models key list")
+    assert {file: file.read_bytes() for file in keys} == keys
+    box(f"join {invitation} {box.flags}", code=1)

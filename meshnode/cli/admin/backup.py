@@ -23,7 +23,6 @@ from meshnode.cli.connection.mesh_connection import MeshConnection
 from meshnode.core.host.atomic_files import AtomicFile, descriptor_of
 from meshnode.core.host.join_settings import resolve_node_path
 from meshnode.core.host.saved_mesh import load_saved_mesh, mesh_directory
-from meshnode.core.text.counts import counted
 from meshnode.errors import ConfigError, InvalidInput, MeshError, StorageError
 from meshnode.recovery import Reason
 
@@ -117,7 +116,8 @@ def restore(
 
     Run it on one host, as the node's user, while that node is stopped. The node then starts as the only voter of a new
     epoch, and every node that it reaches follows it. Their runs stay visible, and their earlier state is kept in their
-    data directories. A damaged backup is rejected before anything changes.
+    data directories. Revocations, spending and ended runs stay, as far as this data directory knows of them. A damaged
+    backup is rejected before anything changes.
     """
     from meshnode.backup.records import DamagedBackup
     from meshnode.backup.restore import restore_backup, verify_backup
@@ -145,7 +145,8 @@ def restore(
         raise
     except OSError as error:
         raise InvalidInput(f"cannot read {name}: {error.strerror}") from None
-    report["warnings"] += _run_warnings(contents, done)
+    if done is not None:
+        report["warnings"] += _restore_warnings(contents, done)
     for warning in report["warnings"]:
         print_status(f"warning: {warning}")
     if as_json:
@@ -153,6 +154,7 @@ def restore(
             aside = None if done.aside is None else str(done.aside)
             ended = {run_id: record.status for run_id, record in done.ended.records.items()}
             report |= {"node_id": done.node_id, "epoch": done.epoch, "aside": aside, "ended_runs": ended}
+            report |= {"revoked_keys": done.keys.revoked, "expired_keys": done.keys.expired}
         print_json(report)
         return
     counts = ", ".join(f"{key}: {report[key]}" for key in ("variables", "keys", "limits", "runs"))
@@ -160,6 +162,8 @@ def restore(
         print_status(f"{name} is intact: mesh {report['mesh_id']} ({counts}); nothing was changed")
         return
     print_status(f"{data_dir} holds a new epoch of mesh {report['mesh_id']} ({counts})")
+    if done.keys.revoked:
+        print_status(f"these users' keys stay revoked: {', '.join(done.keys.revoked)}")
     if done.ended.records:
         print_status(_describe_ended(done.ended))
     if done.aside is not None:
@@ -204,12 +208,6 @@ def _key_file(connection: MeshConnection) -> str | None:
 
 def _describe(contents: Contents) -> dict[str, Any]:
     machine, header = contents.machine, contents.header
-    taken = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(header.created))
-    warnings = [
-        f"revocations and spending after {taken} are not in the backup: keys revoked since then work again, and "
-        "budgets allow that money again; repeat the revocations, and check `meshnode spend`",
-        *contents.warnings,
-    ]
     return {
         "mesh_id": header.mesh_id,
         "created": header.created,
@@ -218,7 +216,7 @@ def _describe(contents: Contents) -> dict[str, Any]:
         "keys": sum(1 for _ in machine.api_keys),
         "limits": len(machine.ledger),
         "runs": len(contents.runs),
-        "warnings": warnings,
+        "warnings": list(contents.warnings),
     }
 
 
@@ -229,23 +227,27 @@ def _describe_ended(ended: EndedRuns) -> str:
     return f"runs and jobs that have ended since the backup keep their results ({statuses}{elsewhere})"
 
 
-def _run_warnings(contents: Contents, done: Restored | None) -> list[str]:
-    """Warn of the runs that will continue. done: None for a dry run, which does not look for those that have ended."""
+def _restore_warnings(contents: Contents, done: Restored) -> list[str]:
     from consensus.machines.runs import ACTIVE
 
     warnings = []
-    active = [record.run_id for record in contents.machine.runs if record.status in ACTIVE]
-    if active:
+    if not done.knows_later_state:
+        taken = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(contents.header.created))
         warnings.append(
-            "runs and jobs that were in progress will continue from the backup, unless they are known to have ended "
-            f"since: {len(active)}, such as {', '.join(active[:MAX_NAMED_RUNS])}"
+            f"revocations and spending after {taken} may be undone, because this data directory has no intact record "
+            "of them; restore on a surviving server instead, or repeat the revocations and check `meshnode spend`"
         )
-        warnings.append("start the other hosts before this one, so that it finds their later results and responses")
-    repeated = [] if done is None else done.ended.repeated
-    if repeated:
+    if users := done.keys.expired:
+        warnings.append(f"these users' keys are newer than the backup, and have expired: {', '.join(users)}")
+    if paused := sorted(done.ended.paused):
         warnings.append(
-            f"this run store has no intact copy of {counted(len(repeated), 'run')} that finished after the backup, "
-            f"such as {repeated[0]}; start the hosts of the other copies before this one, or those runs are repeated"
+            "runs and jobs that were stopped since the backup, or whose later result is lost, are paused: "
+            f"{len(paused)}, such as {', '.join(paused[:MAX_NAMED_RUNS])}"
+        )
+    if active := [record.run_id for record in contents.machine.runs if record.status in ACTIVE]:
+        warnings.append(
+            "runs and jobs that were in progress will continue from the backup, once their other hosts have reported "
+            f"no later result: {len(active)}, such as {', '.join(active[:MAX_NAMED_RUNS])}"
         )
     return warnings
 

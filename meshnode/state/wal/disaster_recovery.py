@@ -16,16 +16,16 @@ from pathlib import Path
 
 from consensus.machines import formats
 from consensus.machines.composite import Machine, SnapshotRefused
-from consensus.raft.effects import Restore
 from consensus.raft.messages import COMMAND
 from consensus.raft.state import Stored
 from meshnode.core.node_identity import KEY_FILE, MESH_FILE, PEERS_FILE, load_identity, load_mesh_id, verify
 from meshnode.errors import ConfigError
 from meshnode.state.wal.directory_lock import DirectoryLock
 from meshnode.state.wal.epochs import RAFT, move_aside, start_epoch
-from meshnode.state.wal.raft_store import open_raft_store
+from meshnode.state.wal.raft_store import SNAPSHOTS, open_raft_store
 from meshnode.state.wal.repair import configuration_in, new_log_epoch, repair, sync
 from meshnode.state.wal.repair import salvage_state as salvage
+from meshnode.state.wal.snapshots import Snapshots
 
 
 @dataclass(frozen=True)
@@ -106,22 +106,33 @@ def recover(data_dir: Path) -> RecoveryResult:
 def replay_log(data_dir: Path) -> tuple[Machine, int]:
     """Return a stopped node's state after its whole log, and its term. Raises ConfigError or StorageError."""
     node_id, mesh_id = _owner(data_dir)
-    machine = Machine(verify=verify)
     store = open_raft_store(data_dir / RAFT, mesh_id, node_id, is_first=False)
-    stored = store.stored
+    asyncio.run(store.close())
+    return _replay(data_dir / RAFT, mesh_id, node_id, store.stored), store.stored.hard_state.term
+
+
+def salvage_machine(directory: Path, mesh_id: str, node_id: str) -> tuple[Machine, bool]:
+    """Return the state after the intact part of a Raft directory's log, and whether that is the whole log.
+
+    Raises ConfigError or StorageError.
+    """
+    salvaged = salvage(directory, mesh_id, node_id)
+    return _replay(directory, mesh_id, node_id, salvaged.stored), salvaged.damage is None
+
+
+def _replay(directory: Path, mesh_id: str, node_id: str, stored: Stored) -> Machine:
+    machine = Machine(verify=verify)
     try:
-        if stored.snapshot.index:
-            machine.restore(store.restore(Restore(stored.snapshot)))
+        if (snapshot := Snapshots(directory / SNAPSHOTS, mesh_id, node_id).load()) is not None:
+            machine.restore(snapshot.chunks())
     except SnapshotRefused as error:
-        raise ConfigError(f"{data_dir}: {error}") from None
-    finally:
-        asyncio.run(store.close())
+        raise ConfigError(f"{directory}: {error}") from None
     for index, entry in enumerate(stored.entries, stored.snapshot.index + 1):
         if entry.kind == COMMAND and index > machine.index:
             machine.apply(index, entry.data)
     if machine.format > formats.NEWEST:
-        raise ConfigError(f"{data_dir}: {formats.too_new(machine.format)}")
-    return machine, stored.hard_state.term
+        raise ConfigError(f"{directory}: {formats.too_new(machine.format)}")
+    return machine
 
 
 def forget(data_dir: Path) -> Path | None:

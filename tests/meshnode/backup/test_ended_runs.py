@@ -7,6 +7,8 @@ import shutil
 import pytest
 
 from meshnode.backup.restore import restore_backup, verify_backup
+from meshnode.detached import restored_runs
+from meshnode.detached.redundancy import SWEEP_S
 from tests.meshnode.backup.backups import file_of, take
 from tests.meshnode.detached.conftest import lab as lab
 from tests.meshnode.detached.lab import EXAMPLES
@@ -159,3 +161,103 @@ async def test_a_survivor_supplies_a_failure_after_the_loss_of_a_disk(lab, serve
     node, _ = await restore(lab, backup, loses_state=True, loses_store=True)
     await until(lambda: holders_of(node, run) == [survivor.node_id, node.node_id], "two copies of the outcome")
     assert (record_of(node, run).status, set(lab.calls.values())) == ("failed", {1})
+
+
+@pytest.mark.parametrize("how", ["pause", "delete"])
+async def test_a_run_that_a_user_has_stopped_since_is_paused(lab, server, monkeypatch, how):
+    monkeypatch.setattr("meshnode.detached.ownership.PAUSE_GRACE_S", 0.0)
+    run = await submit(server)
+    backup = await take(server)
+    await run.pause()
+    if how == "delete":
+        await run.delete()
+    node, _ = await restore(lab, backup)
+    assert (await (await node.detached.get(run.id)).progress()).pause.cause == "user"
+
+
+async def test_a_finished_run_whose_only_copy_is_lost_is_paused(lab, server):
+    run = await submit(server)
+    backup = await take(server)
+    lab.gate.set()
+    await run.wait()
+    node, _ = await restore(lab, backup, loses_store=True)
+    assert record_of(node, run).status == "paused"
+
+
+@pytest.fixture
+async def mirrored(lab, server, monkeypatch):
+    """A run in progress with a copy on the node b."""
+    monkeypatch.setattr(restored_runs, "REJOIN_S", 0.5)
+    monkeypatch.setattr("meshnode.detached.ownership.PAUSE_GRACE_S", 0.0)
+    await lab.start("b", data_dir=lab.folder / "b")
+    run = await submit(server)
+    await until(lambda: len(record_of(server, run).copies) == 2, "both copies")
+    return run
+
+
+async def paused_for_hosts(node, run):
+    await until(lambda: record_of(node, run).status not in ("queued", "running"), "the pause")
+    handle = await node.detached.get(run.id)
+    status = await handle.progress()
+    assert (status.status, status.pause.cause) == ("paused", "restore")
+    return handle
+
+
+@pytest.mark.parametrize(("loses_state", "restores"), [(True, 1), (False, 1), (True, 2)])
+async def test_a_run_waits_for_the_result_on_its_other_host(lab, server, mirrored, loses_state, restores):
+    backup = await take(server)
+    lab.gate.set()
+    result = await mirrored.wait()
+    calls = lab.calls.copy()
+    await lab.nodes.running.pop("b").stop()
+    for number in range(restores):
+        node, _ = await restore(lab, backup, loses_state=loses_state and not number, loses_store=not number)
+        handle = await paused_for_hosts(node, mirrored)
+
+    await lab.start("b", data_dir=lab.folder / "b")
+    await until(lambda: record_of(node, mirrored).status == "done", "the result")
+    assert (await handle.wait(), lab.calls) == (result, calls)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("was_paused", [False, True])
+async def test_a_third_host_does_not_displace_the_awaited_copy(lab, server, mirrored, was_paused):
+    if was_paused:
+        await mirrored.pause()
+    backup = await take(server)
+    await mirrored.resume()
+    lab.gate.set()
+    result = await mirrored.wait()
+    calls = lab.calls.copy()
+    await lab.nodes.running.pop("b").stop()
+    node, _ = await restore(lab, backup, loses_state=True, loses_store=True)
+    await lab.start("c", data_dir=lab.folder / "c")
+    await asyncio.sleep(3 * SWEEP_S)  # no event shows that a repair was skipped
+    assert holders_of(node, mirrored) == [node.node_id]
+
+    await lab.start("b", data_dir=lab.folder / "b")
+    await until(lambda: record_of(node, mirrored).status == "done", "the result")
+    assert (await (await node.detached.get(mirrored.id)).wait(), lab.calls) == (result, calls)
+
+
+@pytest.mark.parametrize("trigger", ["host returns", "user resumes"])
+async def test_a_waiting_run_that_has_no_later_result_continues(lab, server, mirrored, trigger):
+    backup = await take(server)
+    await lab.nodes.running.pop("b").stop()
+    node, _ = await restore(lab, backup, loses_state=True, loses_store=True)
+    handle = await paused_for_hosts(node, mirrored)
+    lab.gate.set()
+    if trigger == "host returns":
+        await lab.start("b", data_dir=lab.folder / "b")
+    else:
+        await handle.resume()
+    await until(lambda: record_of(node, mirrored).status == "done", "the result")
+    assert (await handle.wait()).score == 75.0
+
+
+async def test_a_run_does_not_wait_for_its_only_host_which_is_lost(lab, server, monkeypatch):
+    monkeypatch.setattr("meshnode.detached.ownership.PAUSE_GRACE_S", 0.0)
+    run = await submit(server)
+    node, _ = await restore(lab, await take(server), loses_state=True, loses_store=True)
+    lab.gate.set()
+    assert (await (await node.detached.get(run.id)).wait()).score == 75.0

@@ -1,0 +1,81 @@
+"""Finds what a data directory knows of the time after a backup, and keeps its revocations.
+
+Each state that the directory still has counts: the current one, and those that earlier restores have set aside. A
+state is later than the backup if its log index is, because indexes also grow from one epoch to the next.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+import msgspec
+from msgspec.structs import replace
+
+from consensus.machines.composite import Machine
+from consensus.machines.runs import RunRecord
+from meshnode.errors import MeshError
+from meshnode.state.wal.disaster_recovery import salvage_machine
+from meshnode.state.wal.epochs import RAFT
+from meshnode.state.wal.raft_store import aside_paths
+
+
+@dataclass(frozen=True)
+class LaterStates:
+    """A data directory's states since a backup, newest first.
+
+    is_complete: they include the current one, undamaged. is_new: the directory has no state of any age, so it may
+    replace a lost one.
+    """
+
+    machines: Sequence[Machine]
+    is_complete: bool
+    is_new: bool
+
+    def record_of(self, run_id: str) -> RunRecord | None:
+        """Return the newest record of a run, if there is any."""
+        return next((record for machine in self.machines if (record := machine.runs.get(run_id))), None)
+
+
+@dataclass(frozen=True)
+class KeyChanges:
+    """The users whose keys were revoked since the backup, and those whose keys were added and have now expired."""
+
+    revoked: list[str]
+    expired: list[str]
+
+
+def read_later_states(data_dir: Path, mesh_id: str, node_id: str, backup_index: int) -> LaterStates:
+    """Read as much of a stopped node's states as is intact, since damage may be the reason for the restore."""
+    current = data_dir / RAFT
+    directories = [one for one in (current, *aside_paths(current, mesh_id)) if one.is_dir()]
+    machines: list[Machine] = []
+    is_complete = False
+    for directory in directories:
+        with suppress(MeshError, OSError):
+            machine, is_intact = salvage_machine(directory, mesh_id, node_id)
+            if machine.index >= backup_index:
+                machines.append(machine)
+                is_complete |= is_intact and directory == current
+    machines.sort(key=lambda machine: machine.index, reverse=True)
+    return LaterStates(machines, is_complete, is_new=not directories)
+
+
+def keep_revocations(machine: Machine, later: LaterStates, created: float) -> KeyChanges:
+    """Remove each key that a later state lacks from a backup's state. created: the backup's Unix time.
+
+    A key that was added since must not work, because its limits are gone. It stays as an expired key, so that the
+    restore of a newer backup does not mistake it for a revoked one.
+    """
+    kept, revoked = [], []
+    for key in machine.api_keys:
+        if all(state.api_keys.with_digest(key.digest) for state in later.machines):
+            kept.append(key)
+        else:
+            revoked.append(key.user)
+    newest = later.machines[0].api_keys if later.machines else ()
+    added = [key for key in newest if key.created_at > created and not machine.api_keys.with_digest(key.digest)]
+    machine.api_keys.restore(msgspec.msgpack.encode(kept + [replace(key, expires_at=key.created_at) for key in added]))
+    return KeyChanges(revoked, [key.user for key in added])
