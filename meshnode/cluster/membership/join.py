@@ -90,6 +90,8 @@ class SeedJoiner(msgspec.Struct):
     has_key: bool = False  # whether this node has a mesh key
     expect: int | None = None  # nodes that bootstrap a new mesh together; None: the first seed creates it
     rejecting: set[str] = set()  # the seeds through which retrying cannot help
+    may_found: bool = True  # until the first seed turns out to be another node
+    _founders: dict[str, bool] = {}  # by id: the seeds' latest `may_found`
     _waiting: dict[bytes, asyncio.Future[JoinResponse | JoinRejection]] = {}
     _silent: dict[SocketAddress, SeedFailure] = {}  # cached diagnoses of unresponsive seeds
     _joining_since: dict[str, float] = {}  # by id, for seeds that do not report whether they have a mesh
@@ -115,6 +117,7 @@ class SeedJoiner(msgspec.Struct):
                 return True
             rounds += 1
             outcomes = by_address(seeds, reasons)
+            self.may_found = isinstance(next(iter(outcomes.values())), SeedIsSelf)
             if self.mesh_id is None:
                 members = possible_members(outcomes, earlier=members)
             if not members and self._should_bootstrap(outcomes, rounds):
@@ -137,11 +140,13 @@ class SeedJoiner(msgspec.Struct):
         """Return whether this node should create the mesh, given the last round of responses."""
         if self._lacks_majority(outcomes):
             return False
+        joiners = self._joiners(outcomes)
         if self.expect is not None:
-            joiners = self._joiners(outcomes)
             return len(joiners) >= self.expect and min(joiners) == self.node_id
-        ours = [isinstance(outcome, SeedIsSelf) for outcome in outcomes.values()]
-        return all(ours) or (ours[0] and rounds >= 2)
+        if all(isinstance(outcome, SeedIsSelf) for outcome in outcomes.values()):
+            return True
+        has_rival = any(self._founders.get(one) and one < self.node_id for one in joiners)  # with another seed order
+        return self.may_found and rounds >= 2 and not has_rival
 
     def _joiners(self, outcomes: dict[str, Exception]) -> set[str]:
         """Return the ids of the nodes that are in no mesh. Each counts once, however many seeds name it."""
@@ -160,7 +165,7 @@ class SeedJoiner(msgspec.Struct):
         if self.expect is not None and running < self.expect:
             return f"{waiting}; {running} of the {self.expect} expected nodes are running, start the others"
         first, *others = outcomes
-        may_found = self.expect is not None or isinstance(outcomes[first], SeedIsSelf)
+        may_found = self.expect is not None or self.may_found
         if may_found and self._lacks_majority(outcomes):
             return f"{waiting}; a mesh is founded only when most seeds report that they are in none, so start those too"
         is_later_seed = any(isinstance(outcomes[seed], SeedIsSelf) for seed in others)
@@ -273,6 +278,7 @@ class SeedJoiner(msgspec.Struct):
         if decoded is None:
             raise await self._diagnose_timeout(address, deadline)
         if isinstance(decoded, JoinRejection):
+            self._founders[decoded.node_id] = decoded.may_found
             joiner = decoded.node_id if self._is_in_no_mesh(decoded) else ""
             raise SeedFailure(decoded.reason, final=not decoded.retry, joiner=joiner, redirect=decoded.redirect)
         return SeedContact(decoded, address_of(address), over_tcp)
@@ -399,16 +405,15 @@ class SeedJoiner(msgspec.Struct):
 
 
 def answer_join(
-    request: JoinRequest, swim: Swim, mesh_id: str | None, *, has_mesh: bool = True, dials_back: bool = False
+    request: JoinRequest, swim: Swim, mesh_id: str | None, *, dials_back: bool = False
 ) -> JoinResponse | JoinRejection:
-    """Build the response to a join request. `mesh_id` is None while this node is still joining, even its own mesh."""
+    """Build the response to a join request. `mesh_id` is None while this node is still joining."""
     me = swim.me
     if swim.is_revoked(request.node_id):
         reason = "the mesh's certificate authority has revoked this node; certify a new data directory to join again"
         return JoinRejection(request.nonce, me.node_id, reason, retry=False)
     if mesh_id is None:
-        reason = f"{me.name} is still joining a mesh itself"
-        return JoinRejection(request.nonce, me.node_id, reason, retry=True, has_mesh=has_mesh)
+        return JoinRejection(request.nonce, me.node_id, f"{me.name} is still joining a mesh itself", retry=True)
     if request.mesh_id and request.mesh_id != mesh_id:
         return JoinRejection(request.nonce, me.node_id, other_mesh(mesh_id, request.mesh_id), retry=False)
     member, record = swim.member(request.node_id), swim.record(request.node_id)

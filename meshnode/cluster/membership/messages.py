@@ -262,7 +262,7 @@ class JoinRejection(msgspec.Struct, array_like=True, frozen=True, tag=23):
     """A rejected join. `retry` is set if the responder, `node_id`, is still joining itself.
 
     redirect: the "host:port" of a member to try instead. has_mesh: with `retry`, whether the responder belongs to a
-    mesh, as after a restart; 0.9.0 does not report it.
+    mesh, as after a restart; 0.9.0 does not report it. may_found: it is its own first seed, or does not know yet.
     """
 
     nonce: bytes
@@ -271,6 +271,7 @@ class JoinRejection(msgspec.Struct, array_like=True, frozen=True, tag=23):
     retry: bool
     redirect: str = ""
     has_mesh: bool | None = None
+    may_found: bool = False
 
 
 class DialBackRequest(msgspec.Struct, array_like=True, frozen=True, tag=24):

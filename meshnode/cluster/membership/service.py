@@ -586,8 +586,11 @@ class Membership:
         mesh_id = self.mesh_id if self._joined else None
         if request.mesh_id not in ("", self.mesh_id) and self.on_other_mesh(request, mesh_id):
             mesh_id = None
-        has_mesh = self.mesh_id is not None
-        return answer_join(request, self._swim, mesh_id, has_mesh=has_mesh, dials_back=self._network is not None)
+        answer = answer_join(request, self._swim, mesh_id, dials_back=self._network is not None)
+        if isinstance(answer, JoinResponse) or not answer.retry:
+            return answer
+        may_found = self._joining is None or self._joining.may_found
+        return msgspec.structs.replace(answer, has_mesh=self.mesh_id is not None, may_found=may_found)
 
     def _answer_join(self, request: JoinRequest, source: str, length: int) -> None:
         if self._joining is not None and self._joining.is_own(request):

@@ -112,12 +112,14 @@ async def test_the_founder_waits_only_until_most_seeds_run(site, seeds, monkeypa
 def release(request, monkeypatch):
     """The release whose rejections the seeds send."""
 
-    def answer_as_before(*arguments, **options):
-        answer = join.answer_join(*arguments, **options)
-        return replace(answer, has_mesh=None) if isinstance(answer, join.JoinRejection) else answer
+    usual = service.Membership.respond_to_join
+
+    def respond_as_before(membership, request):
+        answer = usual(membership, request)
+        return replace(answer, has_mesh=None, may_found=False) if isinstance(answer, join.JoinRejection) else answer
 
     if request.param == "0.9.0":
-        monkeypatch.setattr(service, "answer_join", answer_as_before)
+        monkeypatch.setattr(service.Membership, "respond_to_join", respond_as_before)
 
 
 @pytest.mark.usefixtures("release")
@@ -130,6 +132,12 @@ async def test_a_server_with_a_new_disk_waits_for_those_that_restart_with_it(sit
 @pytest.mark.usefixtures("release")
 async def test_seeds_of_either_release_help_to_found_a_mesh(site):
     assert await asyncio.gather(*map(site.founds, HOSTS)) == [True, False, False]
+
+
+async def test_servers_that_each_list_themselves_first_found_one_mesh(site):
+    orders = ([A, B, C], [B, C, A], [C, A, B])
+    assert sum(await asyncio.gather(*(site.founds(seeds[0], seeds=seeds) for seeds in orders))) == 1
+    await until(site.mesh.converged)
 
 
 async def test_a_server_does_not_wait_for_its_own_other_addresses(site, monkeypatch):
