@@ -1,7 +1,7 @@
 """`GET /backup` streams a backup of the mesh. It needs the node token, since it has key hashes and all runs.
 
-An incomplete backup is an HTTP error too, unless the request has `?incomplete=true`. If a node is down, that is an error
-response. A gap that is found later can only end the connection.
+An incomplete backup is an HTTP error too, unless the request has `?incomplete=true`. If a node is down, that is an
+error response. A gap that is found later can only end the connection.
 """
 
 from __future__ import annotations
