@@ -18,8 +18,7 @@ from consensus.machines.composite import Machine
 from consensus.machines.runs import RunRecord
 from meshnode.errors import MeshError
 from meshnode.state.wal.disaster_recovery import salvage_machine
-from meshnode.state.wal.epochs import RAFT
-from meshnode.state.wal.raft_store import aside_paths
+from meshnode.state.wal.epochs import RAFT, state_directories
 
 
 @dataclass(frozen=True)
@@ -49,8 +48,7 @@ class KeyChanges:
 
 def read_later_states(data_dir: Path, mesh_id: str, node_id: str, backup_index: int) -> LaterStates:
     """Read as much of a stopped node's states as is intact, since damage may be the reason for the restore."""
-    current = data_dir / RAFT
-    directories = [one for one in (current, *aside_paths(current, mesh_id)) if one.is_dir()]
+    directories = state_directories(data_dir, mesh_id)
     machines: list[Machine] = []
     is_complete = False
     for directory in directories:
@@ -58,7 +56,7 @@ def read_later_states(data_dir: Path, mesh_id: str, node_id: str, backup_index: 
             machine, is_intact = salvage_machine(directory, mesh_id, node_id)
             if machine.index >= backup_index:
                 machines.append(machine)
-                is_complete |= is_intact and directory == current
+                is_complete |= is_intact and directory.name == RAFT
     machines.sort(key=lambda machine: machine.index, reverse=True)
     return LaterStates(machines, is_complete, is_new=not directories)
 

@@ -79,3 +79,8 @@ def move_aside(data_dir: Path, mesh_id: str) -> Path | None:
         return (data_dir / RAFT).rename(aside_path(data_dir / RAFT, mesh_id))
     except OSError as error:
         raise unusable(data_dir, error) from None
+
+
+def state_directories(data_dir: Path, mesh_id: str) -> list[Path]:
+    """Return the directory of a node's Raft state, if it exists, and those that were moved aside."""
+    return [*data_dir.glob(RAFT), *data_dir.glob(f"{RAFT}.before-{mesh_id[:8]}-*")]

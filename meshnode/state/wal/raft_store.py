@@ -91,11 +91,6 @@ def aside_path(directory: Path, mesh_id: str) -> Path:
     return aside
 
 
-def aside_paths(directory: Path, mesh_id: str) -> list[Path]:
-    """Return the paths at which earlier states of `directory` are kept."""
-    return list(directory.parent.glob(f"{directory.name}.before-{mesh_id[:8]}-*"))
-
-
 def finish_repair(directory: Path) -> None:
     """Take the last step of a repair that a crash has interrupted."""
     if (directory / REPAIRED).exists() and not (directory / LOG).exists():

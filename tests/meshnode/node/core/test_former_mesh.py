@@ -120,7 +120,11 @@ async def test_a_founder_invites_its_seeds_once_it_cannot_move_itself(nodes, key
     port = free_base()
     other_port = free_base()
     seeds = [f"127.0.0.1:{port}", f"127.0.0.1:{other_port}"]
+    silent = [f"127.0.0.1:{free_base()}"]
+    in_no_mesh = asyncio.create_task(nodes.start("b", key_file=key, port=other_port, seeds=silent, join_timeout_s=5))
     a = await nodes.start("a", key_file=key, port=port, seeds=seeds)
+    with pytest.raises(JoinError):
+        await in_no_mesh
     a.former_mesh.restart = lambda: None
     assert a.former_mesh.may_move()
     b = await nodes.start("b", key_file=key, port=other_port, seeds=[])
