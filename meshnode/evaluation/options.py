@@ -112,7 +112,7 @@ class AttachedOptions(TypedDict, total=False):
         runs: a run store or its URL (see `store.open_runs`), in which to save the run.
         run: the id or name of a run to resume there, with the same settings. Finished work is not repeated. An
             evaluation also accepts a custom `Journal`.
-        keep: without `run` and `runs`, save the run in the user's store, where old runs are pruned automatically.
+        keep: without `run` and `runs`, save the run in the user's store, in the background.
     """
 
     runs: Annotated[Runs | str | None, _STORE.or_none()]

@@ -5,7 +5,7 @@
 
 With durability "each_row", a row counts once it is committed, and a failing store fails the run. With "background"
 (autosave), rows count immediately and go to the user's default store, whose failures are retried and never fail the
-run. Autosaved runs are pruned; see `meshnode.storage.pruning`.
+run.
 """
 
 from __future__ import annotations
@@ -28,7 +28,6 @@ from meshnode.evaluation.request import LABELS, METRICS, PROMOTION, PreparedRun,
 from meshnode.evaluation.results import EvaluationResult
 from meshnode.storage import default_url, open_runs
 from meshnode.storage.buffered_writer import Autosave
-from meshnode.storage.pruning import AUTOSAVED
 from meshnode.storage.run_liveness import RunHeartbeat, claim_run
 from meshnode.storage.runs import Finished, Run, Runs, RunWriter, State, resolve_run, storable
 from meshnode.storage.trial_rows import TrialRows
@@ -160,14 +159,14 @@ class OpenRun:
         store, found = self.store, None
         if isinstance(store, Autosave):
             assert resume is None, "an autosaved run is always new"
-            return _create(store, prepared, run_id, {AUTOSAVED: True})
+            return _create(store, prepared, run_id)
         if resume is not None:
             found = resolve_run(store, resume)
         elif run_id:
             with suppress(InvalidInput):
                 found = store.load_run(run_id)
         if found is None:
-            return _create(store, prepared, run_id, {})
+            return _create(store, prepared, run_id)
         identity = dict(prepared.identity)
         if self.state is None and PROMOTION in found.settings and (stored := store.load_checkpoint(found.run_id)):
             self.state = stored.state
@@ -213,8 +212,8 @@ def user_at_host() -> str:
     return f"{unix_user()}@{os.uname().nodename.split('.')[0]}"
 
 
-def _create(store: RunWriter, prepared: PreparedRun, run_id: str, marks: Mapping[str, Any]) -> Run:
-    settings = {**prepared.settings, "by": user_at_host(), **marks}
+def _create(store: RunWriter, prepared: PreparedRun, run_id: str) -> Run:
+    settings = {**prepared.settings, "by": user_at_host()}
     run = store.create_run(prepared.program, kind=prepared.kind, settings=settings, run_id=run_id)
     if prepared.state is not None:
         store.checkpoint(run.run_id, 0, prepared.state)  # the settings only hold its digest

@@ -29,7 +29,6 @@ from meshnode.programs.adapters import default_adapter
 from meshnode.programs.metric_labels import Labels, labels_of
 from meshnode.programs.tasks.result import TaskError
 from meshnode.runs.titles import shown_kind
-from meshnode.storage.pruning import AUTOSAVED
 from meshnode.storage.runs import NAME, PAGE_BYTES, PAGE_ROWS, Finished, Run, Runs
 
 #: Scores the inputs of an evaluation with `predictions=True`, and passes each row to the callback in order.
@@ -92,7 +91,7 @@ def rescore(
         raise InvalidInput(
             f"run {source.run_id} is of kind {shown_kind(source.kind)!r}; only evaluations can be rescored"
         )
-    dropped = (METRICS, LABELS, NAME, AUTOSAVED, "detached")
+    dropped = (METRICS, LABELS, NAME, "detached", "kept_unasked")  # 0.9.0 expires a run with the last one
     settings = {key: value for key, value in source.settings.items() if key not in dropped}
     settings |= {**metric_settings(metrics), "rescored_from": source.run_id}
     prepared = PreparedRun(KIND, source.program, settings, {NAME: name or None}, state)

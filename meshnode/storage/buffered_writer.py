@@ -15,7 +15,6 @@ from meshnode.core.logs import get_logger
 from meshnode.core.text.redaction import hide_in_text
 from meshnode.errors import InvalidInput, MeshError, StorageError
 from meshnode.storage import default_url, open_runs
-from meshnode.storage.pruning import prune_autosaved
 from meshnode.storage.runs import Finished, Run, Runs, RunWriter, State, new_run
 
 log = get_logger("meshnode.storage")
@@ -97,7 +96,7 @@ class Autosave(RunWriter):
         self._write(lambda store: store.delete_run(run_id))
 
     def close(self) -> None:
-        """Prune old runs and close the store once all writes are done."""
+        """Close the store once all writes are done."""
         with self._lock:
             self._is_closed = True
             if self._error is None:
@@ -141,11 +140,7 @@ class Autosave(RunWriter):
                 self._close_store()
                 return
             self._error = None
-            if self._is_closed and self._store is not None:
-                try:
-                    prune_autosaved(self._store)
-                except MeshError as error:
-                    log.warning("cannot prune old runs", error=str(error))
+            if self._is_closed:
                 self._close_store()
             self._failed_writes.clear(self)
 

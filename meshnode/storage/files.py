@@ -257,10 +257,6 @@ class FileRuns(Runs):
                 sizes[run_id] = self.size(run_id)
         return sizes
 
-    def size_of_all(self) -> int | None:
-        """Return None, because the total requires measuring every run."""
-        return None
-
     def delete_run(self, run_id: str) -> None:
         """Delete a run. Other files in its folder stay."""
         self.load_run(run_id)

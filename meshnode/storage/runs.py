@@ -182,10 +182,6 @@ class Runs(RunWriter, RunReader, Protocol):
         """Return the approximate sizes of several runs; 0 for unknown ones."""
         ...
 
-    def size_of_all(self) -> int | None:
-        """Return an upper bound on the total size in bytes, or None if that requires measuring every run."""
-        ...
-
     def delete_run(self, run_id: str) -> None:
         """Delete a run and all its data."""
         ...

@@ -90,8 +90,7 @@ EXIT_UNDER = 3
 @click.option(
     "--keep/--no-keep",
     default=None,
-    help="Store the run durably until you prune it, or do not store it. By default, runs are stored and "
-    "pruned automatically.",
+    help="Store each row before it counts, or do not store the run. By default, rows are stored in the background.",
 )
 @budget_option("--budget", "budget", description="Stop once the run has spent this much on models.")
 @click.option("--resume", metavar="RUN", help="Resume a stored run, skipping completed examples.")

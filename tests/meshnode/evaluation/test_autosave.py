@@ -1,11 +1,14 @@
 """Autosave stores evaluations without failing or delaying them."""
 
+from contextlib import closing
+
 import pytest
 
 import meshnode
 from meshnode.runs import load, newest
+from meshnode.storage import open_runs
 from meshnode.storage.buffered_writer import Autosave
-from meshnode.storage.pruning import AUTOSAVED
+from meshnode.storage.runs import Run
 from tests.e2e.app import app
 
 DATA = [{"text": text, "answer": text[::-1]} for text in ("abc", "de", "f")]
@@ -22,10 +25,19 @@ async def test_rows_are_saved_by_default(tmp_path, monkeypatch):
     with load(result.run) as run:
         assert run.score == result.score == 100.0
         assert [row.example for row in run.rows()] == DATA
-        assert run.settings[AUTOSAVED]
         assert "@" in run.settings["by"]
     assert (await evaluate(keep=False)).run is None
     assert len(newest()) == 1
+
+
+async def test_a_run_that_an_earlier_release_has_marked_for_expiry_stays(tmp_path, monkeypatch):
+    monkeypatch.setenv("MESHNODE_RUNS", url := f"sqlite:///{tmp_path}/runs.db")
+    old = Run(run_id="old", kind="evaluation", program="qa", created=1.0, state="done", settings={"kept_unasked": True})
+    with closing(open_runs(url)) as store:
+        store.put_run(old, [])
+        result = await evaluate()
+        assert [run.run_id for run in store.list_runs()] == [result.run, "old"]
+        assert "kept_unasked" not in store.load_run(result.run).settings  # 0.9.0 may share the store
 
 
 @pytest.mark.parametrize("kept", ["by itself", "on purpose"])

@@ -15,8 +15,8 @@ from meshnode.runs import load, newest
 from meshnode.server.prometheus import exporter
 from meshnode.shipping.installer import _Uv
 from meshnode.storage import buffered_writer, open_runs
-from meshnode.storage.pruning import prune
 from tests.e2e.app import app
+from tests.meshnode.storage.pruned_runs import prune
 from tests.support.full_disk import DATA, fill
 from tests.support.waiting import until
 

@@ -8,7 +8,6 @@ from meshnode.optimization.history import load_trials
 from meshnode.optimization.strategies import RandomSearch
 from meshnode.runs import load, newest
 from meshnode.storage import open_runs
-from meshnode.storage.pruning import AUTOSAVED
 from tests.e2e.app import app
 
 DATA = [{"text": text, "answer": text[::-1]} for text in ("abc", "de", "f")]
@@ -33,7 +32,6 @@ async def test_run_is_saved_and_resumable_by_default(url):
     store = open_runs(url)
     run = store.load_run(result.run)
     assert (run.kind, run.state) == ("optimisation", "done")
-    assert run.settings[AUTOSAVED]
     assert "@" in run.settings["by"]
     assert load_trials(store, result.run) == result.trials
     assert len(store.load_finished(result.run, limit=100)) == result.evaluated
