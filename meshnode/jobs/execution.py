@@ -184,7 +184,6 @@ class Execution:
     async def _begin(self) -> None:
         self._spec, before = await self._job.spec(), await self._job.state()
         self._log = JobLog(before.log_bytes, await self._job.log_page(before.log_bytes // PAGE_BYTES) or b"")
-        self._log.hide(self._spec.argument_secrets)
         self._state = JobState(
             attempts=before.attempts + 1, host=self._site.name, seconds=before.seconds, log_bytes=before.log_bytes
         )
@@ -210,10 +209,10 @@ class Execution:
                 f"its attempt on {self._state.host} was interrupted, and --restart never forbids another; "
                 f"check its side effects before you repeat it"
             )
-        secrets = unseal(site.keys, self._run_id, await self._job.part(parts.SECRETS)) if spec.secrets else {}
-        self._log.hide(secrets.values())
         spec, project, content = await self._job.open_project(site.keys)
+        spec, secrets = unseal(site.keys, self._run_id, spec, await self._job.part(parts.SECRETS))
         self._spec = spec
+        self._log.hide([*secrets.values(), *spec.argument_secrets])
         async with AsyncExitStack() as stack:
             stack.push_async_callback(asyncio.to_thread, self._leave_workspace)
             environment = await self._prepare(project, content(), stack)

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 
 import psutil
 
-from meshnode.core.text.redaction import hide_in_text
+from meshnode.core.text.redaction import hide_in_text, secrets_in_arguments
 from meshnode.detached.copy_writer import CopyWriter
 from meshnode.detached.messages import LiveProgress
 from meshnode.errors import StorageError
@@ -95,7 +95,8 @@ class InPlaceExecution(Execution):
                 self._evaluations.create(private / "evaluations.jsonl")
             except OSError as error:
                 raise StorageError(f"cannot create a temporary folder: {error.strerror}; check TMPDIR") from None
-            attempt = replace(await self._attempt({}), notes=private / "replay", shell=shell)
+            secrets = secrets_in_arguments(self._command.words)
+            attempt = replace(await self._attempt({}), argument_secrets=secrets, notes=private / "replay", shell=shell)
             gateway = self._gateway = await stack.enter_async_context(
                 open_attempt_gateway(self._site.models, self._site.mesh, attempt)
             )

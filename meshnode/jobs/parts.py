@@ -5,6 +5,7 @@ The structs are stored as JSON objects, so later releases can add fields that ha
 
 from __future__ import annotations
 
+from collections.abc import Mapping, Sequence
 from typing import Literal, TypeAlias
 
 import msgspec
@@ -37,7 +38,9 @@ class JobSpec(msgspec.Struct, frozen=True, kw_only=True):
     command: its arguments. script: the first of them, if that is a Python file or a notebook in the project.
     secrets: their names. economy_for_s: None without economy mode. values: those of a sweep's member.
     workdir: the folder in which the command runs, relative to the project. score: see `JobOptions`.
-    hidden: see `JobRequest.submitters_secrets`. Unset if empty, because a parent job compares the digests of specs.
+    hidden: secrets that only its submitter recognizes. Unset by default, because a parent job compares digests.
+
+    A stored spec has placeholders for the secrets in `command`, `env`, `stdin` and `values`; see `job_secrets`.
     """
 
     command: list[str]
@@ -60,9 +63,9 @@ class JobSpec(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def argument_secrets(self) -> list[str]:
-        """The secrets in its arguments, to hide wherever the job is shown."""
+        """The secrets in its arguments, variables and input, to hide wherever the job is shown."""
         known = [] if self.hidden is msgspec.UNSET else self.hidden
-        return [*secrets_in_arguments(self.command), *known]
+        return [*recognized_secrets(self.command, self.env, self.stdin), *known]
 
 
 class JobState(msgspec.Struct, kw_only=True):
@@ -86,6 +89,12 @@ class JobState(msgspec.Struct, kw_only=True):
     totals: JobTotals = msgspec.field(default_factory=JobTotals)
     progress: AttemptProgress = msgspec.field(default_factory=AttemptProgress)
     receipt: Receipt = msgspec.field(default_factory=Receipt)
+
+
+def recognized_secrets(command: Sequence[str], env: Mapping[str, str], stdin: str) -> list[str]:
+    """Return the secrets that any host recognizes in a job's arguments, variables and input."""
+    as_options = [word for name, value in env.items() for word in (f"--{name}", value)]
+    return secrets_in_arguments([*command, *as_options, stdin])
 
 
 def json_part(number: int, value: object) -> Part:

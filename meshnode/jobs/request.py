@@ -20,10 +20,8 @@ from meshnode.core.config.secrets import ConfiguredSecrets
 from meshnode.core.config.vendors import VENDORS
 from meshnode.core.text.redaction import (
     Redaction,
-    hide_in_arguments,
     looks_generated,
     registered_secrets,
-    secrets_in_arguments,
     secrets_of,
 )
 from meshnode.core.text.suggestions import did_you_mean
@@ -33,7 +31,7 @@ from meshnode.evaluation.options import is_run_name
 from meshnode.jobs.exported_variables import left_behind, named_variables
 from meshnode.jobs.kept_files import KeptFiles
 from meshnode.jobs.named_paths import IN_PLACE, NamedPaths, abbreviated, possible_paths, withheld_reason, working_folder
-from meshnode.jobs.parts import JobSpec, Restart
+from meshnode.jobs.parts import JobSpec, Restart, recognized_secrets
 from meshnode.jobs.score_file import parse_score
 from meshnode.jobs.sweeps import grid
 from meshnode.jobs.terms import checked_prices
@@ -50,16 +48,9 @@ from meshnode.shipping.secret_files import TEMPLATES, SecretDetector
 
 MAX_ARGUMENT_BYTES = 128 << 10  # the command and all variables together
 DROPPED_BUDGET = "the {what} has no budget: --reuse does not keep {dropped}; set one with --budget-usd"
-EXPOSED_ARGUMENT = (
-    "an argument seems to hold a key or password; it is hidden where the job is shown, but stays unencrypted in run "
-    "stores and backups until the job is deleted; let the job read it from a variable, and pass that with --secret NAME"
-)
-EXPOSED_VARIABLE = (
-    "--env {name} seems to hold a key or password, which is stored unencrypted and can appear in the job's log; "
-    "export it, and pass it with --secret {name} instead"
-)
 #: A JSON list for `JobRequest.submitters_secrets`.
 HIDDEN_HEADER = "Meshnode-Hidden"
+MIN_SECRET_LENGTH = 8  # a shorter secret variable may occur in an argument by chance
 MAX_NAMED = 8  # variables or files in a warning
 ECONOMY_FOR_S = 8 * 3600.0
 _SCRIPTS = (".py", ".ipynb")
@@ -77,7 +68,7 @@ class JobOptions(TypedDict, total=False):
         budget_usd: the job pauses when its model requests have cost this much.
         prices: dollars per million input and output tokens, for models whose price is unknown.
         tags: those that its host must have.
-        env: environment variables.
+        env: environment variables. A secret that is recognized here, in the command or in `stdin` is encrypted too.
         secrets: environment variables that are encrypted and redacted.
         timeout_s: the longest that one attempt's command may run.
         restart: "never" for a command with side effects.
@@ -120,7 +111,7 @@ class JobRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     """A job without the content of its files. command: run in the project's folder. The rest are `JobOptions`.
 
     each: for a sweep, its values by name. workdir: a subfolder of the project in which the command runs instead.
-    submitters_secrets: the secrets in its arguments that only its submitter recognizes, as by an exported variable.
+    submitters_secrets: those of its submitter's secrets, such as exported ones, that occur in it.
     """
 
     command: list[str]
@@ -159,12 +150,12 @@ class JobRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     @property
     def title(self) -> str:
         """The command without its secrets, short enough for a table."""
-        return job_title(self.command, self.submitters_secrets)
+        return job_title(self.command, [*recognized_secrets(self.command, self.env, self.stdin), *self.known_secrets])
 
     @property
-    def has_secret_argument(self) -> bool:
-        """Whether the command seems to hold a secret."""
-        return hide_in_arguments(self.command, self.submitters_secrets) != self.command
+    def known_secrets(self) -> list[str]:
+        """The values that are secrets, whatever they look like."""
+        return [*self.submitters_secrets, *(one for one in self.secrets.values() if len(one) >= MIN_SECRET_LENGTH)]
 
     def spec(self, seed: int) -> JobSpec:
         """Return the stored description, which has each option that `JobSpec` names."""
@@ -238,11 +229,6 @@ class JobRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
             raise InvalidInput("an argument or a variable is not valid UTF-8; convert it, or pass it in a file")
         if sum(map(len, words)) > MAX_ARGUMENT_BYTES:
             raise TooLarge(f"a job's arguments and variables may have {MAX_ARGUMENT_BYTES >> 10} KiB; use a file")
-        if Redaction().text(self.stdin) != self.stdin:
-            raise InvalidInput("the input is stored unencrypted; a job needs no API key, so give a placeholder instead")
-        for name, secret in self.secrets.items():
-            if len(secret) >= 8 and any(secret in word for word in (*self.command, self.stdin, *self.env.values())):
-                raise InvalidInput(f"the command or env contains the secret {name}; let the job read the variable")
 
 
 @dataclass(frozen=True)
@@ -328,25 +314,15 @@ def package(
         project = msgspec.structs.replace(project, environment=find_environment(interpreters, root, words[0], imports))
     packed = _with_variables(Package(msgspec.structs.replace(request, project=project), root, excluded), known)
     packed = _with_submitters_secrets(packed, jobs, known)
-    if packed.request.submitters_secrets or any(one.has_secret_argument for one in jobs):
-        warnings.append(EXPOSED_ARGUMENT)
-    return replace(packed, warnings=[*warnings, *_exposed_variables(jobs), *_left_behind(packed)])
-
-
-def _exposed_variables(jobs: Sequence[JobRequest]) -> list[str]:
-    """Return a warning for each variable of these jobs that seems to hold a secret."""
-    variables = {pair for one in jobs for pair in one.env.items()}
-    names = {name for name, value in variables if grid.hide_in_values({name: value})[name] != value}
-    return [EXPOSED_VARIABLE.format(name=name) for name in sorted(names)]
+    return replace(packed, warnings=[*warnings, *_left_behind(packed)])
 
 
 def _with_submitters_secrets(packed: Package, jobs: Sequence[JobRequest], known: ConfiguredSecrets) -> Package:
-    """Add this host's secrets that occur in the arguments of these jobs, unless any host would recognize them."""
-    words = [word for one in jobs for word in one.command]
-    text = "\0".join(words)
+    """Add this host's secrets that occur in the arguments, variables or input of these jobs."""
+    text = "\0".join(word for one in jobs for word in (*one.command, *one.env.values(), one.stdin))
     own = {*registered_secrets(), *secrets_of(os.environ), *secrets_of(packed.dotenv_variables())}
     own.update(filter(looks_generated, known.values))
-    found = [one for one in own - set(secrets_in_arguments(words)) if Redaction([one]).known_values(text) != text]
+    found = [one for one in own if Redaction([one]).known_values(text) != text]
     return replace(packed, request=msgspec.structs.replace(packed.request, submitters_secrets=sorted(found)))
 
 

@@ -11,12 +11,13 @@ from consensus.machines.runs import ClaimRun, ControlRun, Copy, CreateRun, Repor
 from consensus.machines.sessions import Start
 from consensus.machines.values import Declaration
 from consensus.machines.variables import Register, Set, fenced
-from meshnode import Config, Node, SessionEnded
+from meshnode import Config, InvalidInput, MeshError, Node, SessionEnded
 from meshnode.cluster.security.keyfile import KeyFile, make_key, save_keys
 from tests.compatibility.mixed_mesh import Mesh
 from tests.compatibility.releases import PREVIOUS
 from tests.e2e.conftest import get
 from tests.meshnode.cluster.security.parts import certify, new_authority
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.slow
 
@@ -143,3 +144,22 @@ async def test_a_previous_node_receives_revocations_on_joining_and_has_them_afte
     (old.data_dir / "peers.json").unlink(missing_ok=True)  # saves waiting for the stopped seed
     async with Node(old) as node:
         assert node.security()["revoked"] == [lost]
+
+
+async def test_a_previous_host_never_runs_a_job_with_a_placeholder_for_its_secret(mesh, tmp_path):
+    save_keys(tmp_path / "mesh.key", KeyFile((make_key(),)))
+    (project := tmp_path / "project").mkdir()
+    (project / "job.py").write_text(f"open({str(tmp_path / 'ran')!r}, 'w')")
+    command = ["job.py", "--token", "MadeUp42plainValue"]
+    async with Node(Config(port=0, http=False, workers=0, key_file=tmp_path / "mesh.key")) as node:
+        waiting = await node.jobs.submit(command, folder=project, wait_for_host=True)
+        options = ("--mesh-key", "mesh.key", "--accept-apps", "apps", "--workers", "1")
+        await asyncio.to_thread(mesh.start, PREVIOUS, "old", node.ready["gossip"], options=options)
+        with pytest.raises(MeshError, match="submit it again"):
+            await waiting.wait()
+        await until(lambda: all(one.state == "alive" for one in node.members()))
+        with pytest.raises(InvalidInput, match="old is too old to decrypt; upgrade"):
+            await node.jobs.submit(command, folder=project)
+        assert not (tmp_path / "ran").exists()
+        job = await node.jobs.submit(["job.py"], folder=project, secrets={"TOKEN": "MadeUp42plainValue"})
+        assert (await job.wait()).exit_code == 0

@@ -25,6 +25,16 @@ async def test_exec(user, program):
     assert tries == 1 if program in ("long answer", "large prompt") else tries > 0
 
 
+async def test_a_secret_in_an_argument_is_neither_in_the_printed_command_nor_in_the_rows(user):
+    user.cluster.environment |= {"OPENAI_BASE_URL": f"{user.vendor.url}/v1", "OPENAI_API_KEY": "made-up"}
+    user.write_script("import sys\nfor n in range(100): ask(f'200 tokens, number {n}, {sys.argv[2]}')")
+    done = await user.run(f"meshnode exec --budget-usd 0.02 -- {sys.executable} script.py --token MadeUp42plainValue")
+    assert "script.py --token '[hidden]'" in done.stderr
+    rows = (await user.run("meshnode runs show last --rows --json")).stdout
+    assert "<secret ARGUMENT_1>" in rows
+    assert "MadeUp" not in done.stderr + rows
+
+
 @pytest.mark.slow
 async def test_a_job_on_this_machine(user):
     await user.start_node()

@@ -7,6 +7,7 @@ import shlex
 import click
 
 from meshnode.core.budget_advice import budget_argument
+from meshnode.core.text.redaction import HIDDEN, hide_in_arguments
 from meshnode.errors import BudgetUsedUp, MeshError
 
 _TYPED = "meshnode.typed"
@@ -23,7 +24,7 @@ class RepeatableCommand(click.Command):
 
 
 def command_line(**changes: str | bool) -> str:
-    """Return the present command line, with other values for some options, which are given by parameter name."""
+    """Return the present command line without its secrets. changes: other values for options, by parameter name."""
     context = click.get_current_context()
     values = context.meta[_TYPED] | changes
     flags: list[str] = []
@@ -36,8 +37,8 @@ def command_line(**changes: str | bool) -> str:
         elif option.name in values:
             given = values[option.name] if option.multiple else [values[option.name]]
             for value in given:
-                flags += option.opts[:1] if option.is_flag else [option.opts[0], value]
-    return shlex.join(["meshnode", str(context.command.name), *flags, "--", *words])
+                flags += option.opts[:1] if option.is_flag else [option.opts[0], *hide_in_arguments([value])]
+    return shlex.join(["meshnode", str(context.command.name), *flags, "--", *hide_in_arguments(words)])
 
 
 def continuation(
@@ -54,4 +55,6 @@ def continuation(
     elif needs_option:
         how = " once you add the option that the error names"
     action = "replays its responses for free, and continues" if has_responses else "starts it again"
-    return f"this {action}{how}", command_line(**changes)
+    line = command_line(**changes)
+    note = f" (put your secret in place of {HIDDEN})" if HIDDEN in line else ""
+    return f"this {action}{how}{note}", line

@@ -15,6 +15,7 @@ from meshnode.cli.connection.http_client import get
 from meshnode.cli.connection.mesh_connection import MeshConnection
 from meshnode.core.budget_advice import advised_budget, budget_argument
 from meshnode.core.legacy_errors import run_of
+from meshnode.core.text.redaction import hide_in_text
 from meshnode.errors import BudgetUsedUp, MeshError, Unreachable
 
 if TYPE_CHECKING:
@@ -73,7 +74,7 @@ def _without(arguments: Sequence[str], dropped: Collection[str]) -> list[str]:
     skip = False
     for argument in arguments:
         if not skip and argument.partition("=")[0] not in dropped:
-            words.append(argument)
+            words.append(hide_in_text(argument))  # such as the password in --runs
         skip = argument in dropped
     return words
 

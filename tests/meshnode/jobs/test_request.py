@@ -49,14 +49,12 @@ def test_a_command_is_relative_to_the_shipped_folder(given, command, folder):
         (["tune.py"], {"secrets": {"SEARCH": "caf\udce9" * 3}}, "UTF-8"),
         (["tune.py"], {"tags": {"caf\udce9": "yes"}}, "UTF-8"),
         (["tune.py", "x" * 200_000], {}, "128 KiB"),
-        (["tune.py", KEY], {"secrets": {"SEARCH": KEY}}, "contains the secret SEARCH"),
         (["tune.py"], {"env": {"A B": ""}}, "cannot name a variable"),
         (["tune.py"], {"name": "last"}, "cannot name a run"),
         (["tune.py"], {"budget_usd": 0}, "above 0"),
         (["tune.py"], {"timeout_s": float("nan")}, "above 0"),
         (["tune.py"], {"restart": "sometimes"}, "restart"),
         (["tune.py"], {"color": "red"}, "color"),
-        (["tune.py"], {"stdin": f"sk-proj-{'A1b2' * 10}\n"}, "placeholder"),
     ],
 )
 def test_bad_input_is_rejected(command, options, message):
