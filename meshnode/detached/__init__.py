@@ -7,7 +7,7 @@
     redundancy    repair, deletion and leaving    transfer      sends only missing chunks
     run_kind      describes a kind of run         program_kinds evaluation, optimization, selection
     run_traits    a kind's effect on ownership    budget        spending from before an account
-    earlier_formats  opens and removes accounts below state format 7
+    attached_runs hands over the runs without a record when their host leaves
     repointed_models whether a job's stored results are those of today's models
 
 The replicated record and its safety rules are in `consensus.machines.runs`.

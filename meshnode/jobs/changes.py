@@ -84,12 +84,16 @@ class Scanner:
         """Return the new and changed files by path: those that can be results, and the others, such as links."""
         storable, others = {}, {}
         for path, stamp in self._walk():
-            if stat.S_ISREG(stamp.mode) and path.isprintable() and (not _HOST_ONLY.match(path) or self._is_kept(path)):
+            if self.is_result(path, stamp) and stat.S_ISREG(stamp.mode) and path.isprintable():
                 if path not in self._sealed and not self._is_as_submitted(path, stamp):
                     storable[path] = stamp
             elif path not in self._links:
                 others[path] = stamp
         return storable, others
+
+    def is_result(self, path: str, stamp: Stamp) -> bool:
+        """Return whether a changed path belongs among the results, unlike a link or a temporary file."""
+        return not stat.S_ISLNK(stamp.mode) and (not _HOST_ONLY.match(path) or self._is_kept(path))
 
     def snapshot(self, path: str, stored: StoredFile | None = None) -> Snapshot | None:
         """Read a file up to its present size. None if it cannot be read."""

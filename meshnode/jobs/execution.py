@@ -107,7 +107,7 @@ class Site:
     @property
     def unstored(self) -> UnstoredFolders:
         """The workspaces that stay on this host."""
-        return UnstoredFolders(self.folder, self.max_bytes)
+        return UnstoredFolders(self.folder)
 
 
 class Execution:
@@ -244,6 +244,8 @@ class Execution:
             ending = await self._run_watched(attempt, gateway, command)
             if spec.score and self._has_succeeded:
                 await self._read_score(spec.score, project)
+        if results.problem and not ending.reason:
+            ending = Ending(1, f"the command succeeded, but {results.problem}")
         await self._conclude(ending, gateway)
 
     async def _attempt(self, secrets: Mapping[str, str]) -> Attempt:
@@ -442,7 +444,6 @@ class Execution:
             self._workspace.remove()
         self._workspace.unlock()
         self._site.unstored.collect()
-        self._site.unstored.expire()
         trim_downloads(self._site.downloads, self._site.max_bytes)
 
     async def _flush_until_over(self) -> None:

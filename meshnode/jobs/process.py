@@ -133,7 +133,8 @@ def _ending(report: Mapping[str, str | int | None], launch: Launch, tail: bytes)
                 code or 1, f"the command's files exceeded the host's job_disk of {launch.max_bytes >> 20} MiB"
             )
         case "reserve":
-            return Ending(code or 1, f"the command left less than {RESERVE_BYTES >> 20} MiB free on the host's disk")
+            problem = f"the command left less than {RESERVE_BYTES >> 20} MiB free on the host's disk"
+            return Ending(code or 1, f"{problem}; `meshnode runs prune` there deletes old jobs with their files")
     if code and (missing := _MISSING_MODULE.search(tail)):
         problem = f"its host has no module {missing[1].decode()!r}; list its package in requirements.txt"
         return Ending(code, f"the command exited with {code}: {problem}")

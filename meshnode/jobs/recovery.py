@@ -22,7 +22,6 @@ log = get_logger("meshnode.jobs")
 
 POLL_S = 0.2
 SWEEP_S = 2.0
-EXPIRE_S = 60.0
 
 
 async def recover_files(folders: UnstoredFolders, run_id: str, writer: CopyWriter) -> None:
@@ -41,14 +40,13 @@ async def recover_files(folders: UnstoredFolders, run_id: str, writer: CopyWrite
 
 
 async def maintain_folders(folders: UnstoredFolders, mesh: Mesh, detached: DetachedRuns) -> None:
-    """Recover the files of inactive jobs that have a copy here, and delete expired workspaces, until cancelled."""
-    clock, expired_at = asyncio.get_running_loop().time, -EXPIRE_S
+    """Recover the files of inactive jobs that have a copy here, and remove those of deleted jobs, until cancelled."""
     tried: set[str] = set()
     deleted: set[str] = set()
     seen = None
     while True:
         await asyncio.to_thread(folders.collect)
-        records, before = mesh.state.machine.runs if mesh.state.freshness.is_synced else RunRecords(), deleted
+        records = mesh.state.machine.runs if mesh.state.freshness.is_synced else RunRecords()
         for run_id in await asyncio.to_thread(folders.interrupted) - tried:
             if (record := records.get(run_id)) is None or record.status in (*ACTIVE, "deleted"):
                 continue
@@ -60,7 +58,5 @@ async def maintain_folders(folders: UnstoredFolders, mesh: Mesh, detached: Detac
                 log.debug("cannot recover the files of a job", run=run_id, error=str(error))
         if seen is not records.revision:
             seen, deleted = records.revision, {one.run_id for one in records if one.status == "deleted"}
-        if deleted != before or clock() - expired_at >= EXPIRE_S:
-            expired_at = clock()
-            await asyncio.to_thread(folders.expire, deleted.__contains__)
+        await asyncio.to_thread(folders.delete, deleted)
         await asyncio.sleep(SWEEP_S)

@@ -21,7 +21,7 @@ from meshnode.jobs import parts
 from meshnode.recovery import Reason
 from meshnode.shipping.bundle import File
 
-RETAIN_DAYS = 7
+FOREVER = 253_402_300_799.0  # the end of the year 9999; see `UnstoredFiles.until`
 #: The endings of the files beside an SQLite or DuckDB database, which corrupt any other version of it.
 JOURNALS = ("-wal", "-shm", "-journal", ".wal")
 
@@ -57,7 +57,8 @@ class UnstoredFiles(msgspec.Struct, frozen=True, kw_only=True):
 
     folder: where they are on the host. paths: the first few, relative to it. size: of all, in bytes.
     is_final: the attempt has stored all that it could; otherwise the folder may also have later changes.
-    until: the Unix time at which a final folder is deleted; None if the host had no room for it.
+    until: `FOREVER` for a final folder, or None if it was deleted to free the host's disk. A host of release 0.9.0
+    gives the Unix time at which it deletes the folder.
     """
 
     attempt: int
@@ -75,13 +76,13 @@ class UnstoredFiles(msgspec.Struct, frozen=True, kw_only=True):
         place, attempt = f"{self.host} in {self.folder}", f"attempt {self.attempt}"
         if not self.is_final:
             later = f"any later changes{f' and {names}' if names else ''}"
-            return (
-                f"{attempt} was interrupted after it last stored files; {later} stay on {place} for {RETAIN_DAYS} days"
-            )
+            return f"{attempt} was interrupted after it last stored files; {later} stay on {place}"
         files = f"{attempt} did not store {names} ({self.size:,} bytes)"
         if self.until is None:
-            return f"{files}; {self.host} had no room within its job_disk, and has deleted them"
-        return f"{files}; get them from {place} by {time.strftime('%Y-%m-%d %H:%M UTC', time.gmtime(self.until))}"
+            return f"{files}; {self.host} had no room for them, and has deleted them"
+        if self.until < FOREVER:
+            return f"{files}; get them from {place} by {time.strftime('%Y-%m-%d %H:%M UTC', time.gmtime(self.until))}"
+        return f"{files}; they stay on {place} until the job is deleted"
 
 
 class ResultList(msgspec.Struct, frozen=True):

@@ -19,8 +19,8 @@ from msgspec.structs import replace
 from meshnode.core.text.counts import counted
 from meshnode.detached.chunks import read_in_thread
 from meshnode.errors import StorageError
-from meshnode.jobs.changes import Scanner, Snapshot, Stamp, folders_of, within_limits
-from meshnode.jobs.result_list import StoredFile, UnstoredFiles, without_stale_journals
+from meshnode.jobs.changes import MAX_BYTES, MAX_FILES, Scanner, Snapshot, Stamp, folders_of, within_limits
+from meshnode.jobs.result_list import FOREVER, StoredFile, UnstoredFiles, without_stale_journals
 from meshnode.jobs.result_parts import ResultParts
 from meshnode.jobs.unstored import UnstoredFolders
 from meshnode.jobs.workspace import Workspace
@@ -43,6 +43,9 @@ class AttemptResults:
 
     report: names the attempt and its host. warn: receives messages for the job's log.
     restored: the files of earlier attempts that it began with.
+
+    Attributes:
+        problem: once it has finished, a message if it could not store all result files.
     """
 
     def __init__(
@@ -53,6 +56,7 @@ class AttemptResults:
         warn: Callable[[str], None],
         restored: Collection[StoredFile] = (),
     ) -> None:
+        self.problem = ""
         self._stored = stored
         self._scanner = scanner
         self._report = report
@@ -85,8 +89,17 @@ class AttemptResults:
         self._is_running, self._has_succeeded = False, has_succeeded
         self._open = await asyncio.to_thread(workspace.unfinished_files)
         left = await self._store_changes()
-        until = await asyncio.to_thread(folders.retain, workspace, self._report.folder, left)
-        self._report = replace(self._report, is_final=True, until=until)
+        missing = [path for path in left if self._scanner.is_result(path, left[path]) and path not in self._open]
+        stays = await asyncio.to_thread(
+            folders.retain, workspace, self._report.folder, left, has_results=bool(missing), has_succeeded=has_succeeded
+        )
+        self._report = replace(self._report, is_final=True, until=FOREVER if stays else None)
+        if missing:
+            self.problem = (
+                f"{counted(len(missing), 'result file')} could not be stored; an attempt stores readable files with "
+                f"printable names, up to {MAX_FILES:,} files and {MAX_BYTES / 2**30:g} GiB; "
+                f"get the rest from {self._report.host} in {self._report.folder}"
+            )
         await self._commit()
         await self._stored.finish()
         if left:
@@ -109,6 +122,7 @@ class AttemptResults:
             if not await self._store_file(path, known):
                 left[path] = found[path]
         await asyncio.to_thread(self._drop_outdated, found, chosen, left)
+        left |= {path: stamp for path, stamp in found.items() if path not in self._files}  # displaced by later files
         named = sorted(left, key=lambda path: (-left[path].size, path))[:MAX_NAMED]
         paths = [path if path.isprintable() else ascii(path) for path in named]
         self._report = replace(self._report, count=len(left), size=sum(one.size for one in left.values()), paths=paths)
@@ -163,7 +177,7 @@ class AttemptResults:
         return seen.stamp.size > BUFFER_BYTES and self._scanner.has_changed(path, seen.stamp)
 
     def _drop_outdated(self, found: Collection[str], chosen: Collection[str], left: Collection[str]) -> None:
-        """Drop the files that the script has deleted or replaced. The older ones have limits of their own."""
+        """Drop the files that the script has deleted or replaced, and displaced ones beyond limits of their own."""
         folders = {folder for path in chosen for folder in folders_of(path)}
         # A file may be missing only while it is replaced. After a crash, the disk may have lost it.
         uncertain: Collection[str]
@@ -184,11 +198,9 @@ class AttemptResults:
             and path not in folders
             and not any(folder in chosen for folder in folders_of(path))
         }
-        staying, self._seen = within_limits(older), set(found)
-        if dropped := sorted(path for path in older if path not in staying and path not in found):
-            self._warn(
-                f"deleted {counted(len(dropped), 'file')} of earlier attempts, to meet the limits: {dropped[0]}, …"
-            )
+        displaced = {path: size for path, size in older.items() if self._files[path].attempt == self._report.attempt}
+        staying = (older.keys() - displaced.keys()) | within_limits(displaced)
+        self._seen = set(found)
         self._files = {path: one for path, one in self._files.items() if path in chosen or path in staying}
         self._current = {path: stamp for path, stamp in self._current.items() if path in self._files}
 

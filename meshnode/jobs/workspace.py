@@ -8,6 +8,7 @@
         owner                     the path of the link; locked by the node and the command's supervisor
         attempt                   its number, from the command's start until its last changes are stored
         unfinished                the files that the command was writing when a signal killed it
+        has-results               present if result files stay here, because they could not be stored
 
 PARENT is JOBS if that has no hidden part and nobody's files lie above it, and otherwise /var/tmp, which is also kept
 through a reboot. A workspace is always a new folder, so another user cannot prepare it.
@@ -50,7 +51,9 @@ HOST_VARIABLES = (
 )
 SHARED_PARENT = Path("/var/tmp")  # noqa: S108
 MAX_TEMPORARY_LENGTH = 40  # a socket's path may have 103 bytes on macOS, and libraries add up to 60
-OWN_FILES = frozenset({".env", "owner", "attempt", "unfinished", "unfinished.new", "evaluations.jsonl", "replay"})
+OWN_FILES = frozenset(
+    {".env", "owner", "attempt", "unfinished", "unfinished.new", "has-results", "evaluations.jsonl", "replay"}
+)
 _TEMPORARY_PREFIX = "meshnode-job-"
 
 
@@ -87,6 +90,15 @@ class Workspace:
     @attempt.setter
     def attempt(self, number: int) -> None:
         (self.root / "attempt").write_text(str(number))
+
+    @property
+    def has_results(self) -> bool:
+        """Whether it has result files that could not be stored."""
+        return os.path.exists(self.root / "has-results")
+
+    def mark_results(self) -> None:
+        """Set `has_results`. Raises OSError."""
+        (self.root / "has-results").touch()
 
     def unfinished_files(self) -> set[str]:
         """Return the paths of the files that the command was writing when it was killed."""
@@ -140,7 +152,6 @@ class Workspace:
                 target.symlink_to(self.root)
             self._link.unlink(missing_ok=True)
             self._link = target
-        os.utime(target, follow_symlinks=False)
 
     def create(self, seed: int, outer_dotenv: bytes = b"") -> None:
         """Create and lock the empty folders, replacing those of an earlier attempt. Raises OSError."""

@@ -163,3 +163,15 @@ async def test_a_previous_host_never_runs_a_job_with_a_placeholder_for_its_secre
         assert not (tmp_path / "ran").exists()
         job = await node.jobs.submit(["job.py"], folder=project, secrets={"TOKEN": "MadeUp42plainValue"})
         assert (await job.wait()).exit_code == 0
+
+
+def test_a_previous_node_takes_the_attached_runs_of_one_that_leaves(mesh, tmp_path):
+    (tmp_path / "rows.csv").write_text("text,answer\nstressed,desserts\n")
+    old = mesh.start(PREVIOUS, "old", options=("--workers", "0"))
+    mesh.variables["MESHNODE_RUNS"] = f"sqlite:///{tmp_path}/new.db"
+    mesh.start("today", "new", old["gossip"], options=("--workers", "0"))
+    command(mesh, "today", "eval reverse rows.csv --metric exact --name baseline --node new")
+    command(mesh, "today", "leave --node new")
+    mesh.processes["new"].wait()
+    del mesh.variables["MESHNODE_RUNS"]
+    assert "desserts" in command(mesh, PREVIOUS, "runs show baseline --rows --node old")

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 from meshnode.core.logs import get_logger
 from meshnode.detached.api import DetachedRuns
 from meshnode.jobs.api import Jobs
+from meshnode.jobs.unstored import refuse_if_results_stay
 from meshnode.models.service import Models
 from meshnode.node.controllers.service import Controllers
 from meshnode.node.core.components import CoreComponents, Feature
@@ -131,8 +132,9 @@ class _Runs(_NodeFeature):
                 parts.supervisor.start("caches of jobs", partial(evict_caches_under_pressure, root))
 
     async def evacuate(self, *, force: bool) -> None:
-        if self._parts.config.role == "node":
-            await self._parts.detached.redundancy.hand_over(force=force)
+        if not force:
+            await asyncio.to_thread(refuse_if_results_stay, self._parts.config.accept_apps)
+        await self._parts.detached.redundancy.hand_over(force=force)
 
     def health(self) -> dict[str, Any]:
         if self._parts.config.role != "node":
