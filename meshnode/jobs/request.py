@@ -44,6 +44,7 @@ from meshnode.shipping.dotenv_files import dotenv_above, is_dotenv, is_model_key
 from meshnode.shipping.imports import Imports, Need, find_imports
 from meshnode.shipping.project import Project, scan_project
 from meshnode.shipping.saved_results import result_filter
+from meshnode.shipping.sealing import with_sealed_package_lists
 from meshnode.shipping.secret_files import TEMPLATES, SecretDetector
 
 MAX_ARGUMENT_BYTES = 128 << 10  # the command and all variables together
@@ -304,6 +305,7 @@ def package(
     keep = [_as_in_job(one, root, workdir) for one in request.keep]
     request = msgspec.structs.replace(request, command=words, project=project, keep=keep, workdir=workdir)
     request.check()
+    project = with_sealed_package_lists(project, root, request.script)
     if words[0].startswith("./") and all(one.path != posixpath.normpath(from_top[0]) for one in project.files):
         raise InvalidInput(f"{words[0]} is not among the job's files; if it is ignored, see {IGNORE_FILE}")
     warnings = named.check(project, excluded)

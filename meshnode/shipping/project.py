@@ -27,7 +27,8 @@ class Project(msgspec.Struct, frozen=True, omit_defaults=True):
     outer_dotenv: the settings of a `.env` above the folder. withheld: the variables removed from `.env` files.
     withheld_files: those that hold secrets. modified_ns: the modification times of files and folders.
     For a job: environment: its submitter's. key_names: the withheld variables that held a model vendor's key.
-    exported: the names in its `env` that come from the shell. sealed, sealed_files: in a stored one; see `sealing`.
+    exported: the names in its `env` that come from the shell. sealed: in a stored one; see `sealing`.
+    sealed_files: in a stored one, all files in `sealed`. Before that, those to seal besides the `.env` files.
     """
 
     files: list[File]

@@ -52,6 +52,7 @@ class Requirements:
     beyond the project's own. python: the interpreter, or a version range that the node's does not satisfy.
     preferred_python: a version to use instead if the host can get it. warnings: the pins that are not honored.
     inputs: the digest of everything else that the result depends on, by name.
+    files_with_credentials: the package lists that have one in a URL.
     active: the submitter's environment, which decides what the project leaves open; None if the node's serves as it.
     active_python: the value of `python` with which this machine's copy of it can be used, if there is one.
     """
@@ -70,6 +71,7 @@ class Requirements:
     preferred_python: str = ""
     allowed_pythons: SpecifierSet = field(default_factory=SpecifierSet)
     warnings: list[str] = field(default_factory=list)
+    files_with_credentials: set[str] = field(default_factory=set)
     inputs: dict[str, str] = field(default_factory=dict)
     active: ActiveEnvironment | None = None
     active_python: str = ""
@@ -296,7 +298,7 @@ def _warn_of_unused_files(needs: Requirements, folders: list[Path]) -> None:
     used = {name.removesuffix(":") for name in needs.inputs if not name.endswith("setup.py")}
     names = {str(file.relative_to(needs.folder)) for file in found if file.name not in _OTHER_LANGUAGES}
     for name in sorted(names - used):
-        _warn_of_credentials(needs, name, read_leniently(needs.folder / name))
+        _note_credentials(needs, name, read_leniently(needs.folder / name))
     if unused := sorted(names - used):
         whose = "the host's" if needs.active is None else "your"
         instead = "another file lists the packages" if needs.is_declared else f"{whose} own packages are used"
@@ -405,17 +407,13 @@ def _add_python(needs: Requirements, versions: str | None) -> None:
 
 def _add_text(needs: Requirements, name: str, text: str) -> None:
     needs.inputs[name] = hashlib.sha256(text.encode()).hexdigest()
-    _warn_of_credentials(needs, name, text)
+    _note_credentials(needs, name, text)
     needs.meshnode_extras.update(re.findall(r"[\w-]+", " ".join(_MESHNODE_EXTRAS.findall(text))))
 
 
-def _warn_of_credentials(needs: Requirements, name: str, text: str) -> None:
-    warning = (
-        f"{name} has a credential in a URL, and is stored unencrypted, also in backups; "
-        f"move it to the hosts' pip or uv settings"
-    )
-    if warning not in needs.warnings and any("${" not in one for one in url_secrets(text)):
-        needs.warnings.append(warning)
+def _note_credentials(needs: Requirements, name: str, text: str) -> None:
+    if any("${" not in one for one in url_secrets(text)):
+        needs.files_with_credentials.add(name)
 
 
 def _add_path(needs: Requirements, path: Path) -> None:
