@@ -175,6 +175,7 @@ class JobRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
                 stdin=grid.fill(self.stdin, values),
                 keep=[grid.fill(path, values) for path in self.keep],
                 score=self.score and grid.fill(self.score, values),
+                submitters_secrets=[*self.submitters_secrets, *recognized_secrets([], values, "")],
                 each={},
                 budget_usd=None,
             )

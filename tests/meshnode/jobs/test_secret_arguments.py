@@ -126,6 +126,14 @@ async def test_members_that_differ_only_in_a_secret_each_reuse_their_own(lab, va
     assert files_with_secret(lab) == []
 
 
+async def test_a_sweeps_value_is_a_secret_if_its_name_says_so(lab):
+    node = await lab.start("a", data_dir=lab.folder / "data")
+    (lab.folder / "project/job.py").write_text("import sys; print(sys.argv[1])")
+    sweep = await node.jobs.sweep(["job.py", "{token}"], each={"token": [PLAIN]}, folder=lab.folder / "project")
+    await sweep.wait()
+    assert files_with_secret(lab) == []
+
+
 @pytest.mark.slow
 @pytest.mark.real_workers
 async def test_a_restarted_script_replaces_a_failed_child_whose_secret_is_erased(lab):
