@@ -368,7 +368,7 @@ class SeedJoiner(msgspec.Struct):
             hint = "start this one with --mesh-key and a copy of that key"
             failure = SeedFailure(f"the node at {seed} uses a mesh key; {hint}", final=True, hint=hint)
         elif mechanism == "NULL" and self.has_key:
-            hint = "start both nodes with the same key, or both without"
+            hint = "restart it with this one's key, or give this one --insecure"
             failure = SeedFailure(f"the node at {seed} runs without a key; {hint}", final=True, hint=hint)
         else:
             hint = self._timeout_hint(mechanism, address)
@@ -398,7 +398,7 @@ class SeedJoiner(msgspec.Struct):
         if not self.has_key:
             return "is a node running there? If its mesh has a key, start this one with --mesh-key and a copy of it"
         if mechanism == "CURVE":
-            return "a node is running there: does it have the same mesh key, and do both clocks agree?"
+            return "a node is running there: does it have the same mesh key (see --mesh-key), and do both clocks agree?"
         # Without --bind a node listens on loopback only.
         bound = "" if _is_loopback(address) else " with --bind 0.0.0.0"
         return f"is a node with the same mesh key running there{bound}, and do both clocks agree?"

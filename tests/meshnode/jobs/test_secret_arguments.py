@@ -156,7 +156,9 @@ with meshnode.connect() as mesh:
 async def responses(node, run):
     paths = ["/data/runs?whole", "/detached-runs", f"/jobs/{run}", f"/jobs/{run}/log"]
     paths += [f"/data/runs/{run}", f"/data/runs/{run}/records", f"/data/runs/{run}/rows?at=0&whole"]
-    async with httpx.AsyncClient(base_url=f"http://{node.ready['http']}") as client:
+    async with httpx.AsyncClient(
+        base_url=f"http://{node.ready['http']}", headers={"Authorization": f"Bearer {node.token}"}
+    ) as client:
         return "".join([(await client.get(path)).raise_for_status().text for path in paths])
 
 

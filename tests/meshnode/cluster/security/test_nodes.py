@@ -89,7 +89,7 @@ async def test_join_between_keyed_and_keyless_nodes_fails_fast(nodes: Nodes) -> 
     with pytest.raises(JoinError, match="uses a mesh key; start this one with --mesh-key"):
         await nodes.start("without", keyed, insecure=1, join_timeout_s=60)
     bare = await nodes.start("bare", port=free_base(), insecure=1)
-    with pytest.raises(JoinError, match="runs without a key; start both nodes with the same key"):
+    with pytest.raises(JoinError, match="runs without a key; restart it with this one's key"):
         await nodes.start("with", bare, join_timeout_s=60)
 
 
