@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from meshnode.cli.common.output import print_line, print_status
-from meshnode.core.host.node_registry import has_cluster
+from meshnode.core.host.node_registry import cluster_node_names, has_cluster
 from meshnode.core.host.private_files import private_opener
 from meshnode.core.host.saved_mesh import SavedMesh, mesh_directory
 from meshnode.errors import ConfigError, MeshError
@@ -79,7 +79,7 @@ def print_node_log(*, follow: bool) -> None:
         raise MeshError(
             f"no node of `meshnode up` or `join` has a log here; {others}for a job's output: meshnode logs last"
         )
-    if has_cluster():
+    if cluster_node_names():
         print_status(f"this is the log of the node of `meshnode up` or `join`; {of_cluster}")
     for line in _lines(saved.log_file, follow=follow):
         for part in readable(line).split("\n"):
