@@ -164,18 +164,19 @@ def test_the_data_outlasts_down_and_the_cache_until_it_is_deleted(laptop):
     laptop(f"{ONE_NODE} --accept-apps")
     laptop("vars register kept int 1")
     key = laptop.json("keys list")
-    assert "cluster down --delete" in laptop("cluster down").stderr
+    (before,) = laptop.json("cluster status")
+    assert laptop("cluster down").stderr.endswith("meshnode cluster up -n 1 --accept-apps\n")
     assert laptop.json("cluster status") == []
     assert "seeds=()" in laptop.refusal()
     assert "--no-mesh" in laptop("exec -- true", code=2).stderr
     laptop("exec --no-mesh -- true")
 
     shutil.rmtree(laptop.home / ".cache")
-    laptop(ONE_NODE)
+    assert laptop.json(ONE_NODE)[0]["http"] == before["http"]
     assert laptop("vars get kept").stdout == "1\n"
     assert laptop.json("keys list") == key
 
-    assert "is deleted" in laptop("cluster down --delete").stderr
+    assert "deleted" in laptop("cluster down --delete").stderr
     assert laptop.connect() == ([], "")
     laptop(ONE_NODE)
     laptop("vars get kept", code=1)
@@ -194,10 +195,22 @@ def test_deleting_one_cluster_spares_the_other_and_the_users_files(laptop):
     laptop(ONE_NODE)
     assert laptop("vars get kept").stdout == "1\n"
 
-    laptop("cluster down --delete")
+    assert f"deleted the cluster's data in {laptop.home / 'kept'}" in laptop("cluster down --delete").stderr
+    assert "deleted" not in laptop("cluster down --delete").stderr
     assert os.listdir(laptop.home / "kept") == ["notes.txt"]
     laptop(ONE_NODE)
     assert laptop("vars get usual").stdout == "1\n"
+
+
+@pytest.mark.slow
+def test_a_machine_that_failed_to_join_founds_no_mesh_of_its_own(laptop):
+    laptop("keygen")
+    flags = f"--mesh-key mesh.key --seed 127.0.0.1:{free_base()} --port {free_base()} --bind 127.0.0.1 --join-timeout 1"
+    assert "The setup is saved" in laptop(f"up {flags}", code=1).stderr
+    assert "cannot join" in laptop("up", code=1).stderr
+    assert "cannot join" in laptop("exec -- true", code=1, MESHNODE_JOIN_TIMEOUT_S="1").stderr
+    laptop("down --leave")
+    laptop("exec -- true")
 
 
 def test_another_user_can_neither_read_nor_join(laptop):

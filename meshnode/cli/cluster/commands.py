@@ -128,27 +128,26 @@ def down(delete: bool, in_docker: bool, project: str, as_json: bool) -> None:
     from meshnode.cli.cluster import processes as cluster_processes
     from meshnode.testing import containers as cluster_containers
 
-    docker_project = cluster_containers.DockerProject(project)
     if in_docker:
+        docker_project = cluster_containers.DockerProject(project)
+        place = "its Docker volumes" if cluster_containers.has_data(docker_project) else None
+        up_flags = f" --docker{docker_project.flags}"
         stopped, forced = cluster_containers.down(docker_project, delete=delete)
-        place: object = "their volumes" if cluster_containers.has_data(docker_project) else None
     else:
-        stopped, forced = cluster_processes.down(delete=delete)
+        up_flags = cluster_processes.flags_in_use()
         place = cluster_processes.stored_data()
+        stopped, forced = cluster_processes.down(delete=delete)
+        place = cluster_processes.stored_data() or place  # it may have moved
     if as_json:
         print_json({"stopped": stopped, "forced": forced})
         return
     print_status(f"stopped {', '.join(stopped)}" if stopped else "no cluster nodes were running")
     if forced:
         print_status(f"killed because they did not stop in time: {', '.join(forced)}")
-    if place is not None:
-        flags = f" --docker{docker_project.flags}" if in_docker else ""
-        print_status(
-            f"the data stays in {place}; `meshnode cluster up{flags}` continues with it, and "
-            f"`meshnode cluster down --delete{flags}` deletes it"
-        )
-    elif delete:
-        print_status("the cluster's data is deleted")
+    if place is not None and delete:
+        print_status(f"deleted the cluster's data in {place}")
+    elif place is not None:
+        print_status(f"the data stays in {place} until you add --delete; to continue: meshnode cluster up{up_flags}")
 
 
 @cluster.command()

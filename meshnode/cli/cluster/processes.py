@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
+import shlex
 import shutil
 import signal
 from collections.abc import Iterable
-from pathlib import Path
 from typing import Any
 
 from meshnode.cli.cluster.record import Process, locked_record
-from meshnode.cli.cluster.stand_in import stand_in_caches
+from meshnode.cli.cluster.stand_in import IMITATED, stand_in_caches
 from meshnode.core.host.detached_process import wait_until
 from meshnode.core.host.node_registry import stored_cluster_nodes
 from meshnode.testing.processes import is_alive, send_signal
@@ -31,10 +31,29 @@ def down(*, delete: bool) -> tuple[list[str], list[str]]:
     return running, forced
 
 
-def stored_data() -> Path | None:
+def flags_in_use() -> str:
+    """Return the flags with which `up` would start the present nodes again, each after a space."""
+    with locked_record() as record:
+        if not record.nodes:
+            return ""
+        flags = ["-n", str(len(record.nodes))]
+        if record.setup.get("accept_apps"):
+            flags.append("--accept-apps")
+        for name in record.setup.get("providers", ()):
+            is_imitated = record.stand_in is not None and name == IMITATED.name
+            flags += ["--stand-in"] if is_imitated else ["--provider", name]
+        newest = list(record.nodes.values())[-1]
+        for name in ("app", "workers"):
+            if newest.get(name) is not None:
+                flags += [f"--{name}", str(newest[name])]
+        return f" {shlex.join(flags)}"
+
+
+def stored_data() -> str | None:
     """Return the directory with the cluster's data, if it has any."""
     with locked_record() as record:
-        return record.directory if stored_cluster_nodes(str(record.directory)) else None
+        directory = str(record.directory)
+    return directory if stored_cluster_nodes(directory) else None
 
 
 def status() -> list[dict[str, Any]]:

@@ -39,6 +39,7 @@ class ClusterRecord:
 
     nodes: each also has its "port", "data_dir", "key_file", "app", "folder" and "workers".
     setup: the fields of `Setup`. kept: the value of --data-dir. scratch: the directory for data without that flag.
+    ports: the base ports of the nodes that `down` has stopped, by name.
     """
 
     kept: str | None
@@ -70,7 +71,7 @@ class ClusterRecord:
         """Write the record."""
         content = {"setup": self.setup, "stand_in": self.stand_in, "kept": self.kept, "scratch": self.scratch}
         self.file.parent.mkdir(mode=0o700, exist_ok=True)
-        write_private(self.file, {"nodes": list(self.nodes.values()), **content})
+        write_private(self.file, {"nodes": list(self.nodes.values()), "ports": self.ports, **content})
 
     def move_if_stopped(self) -> None:
         """Move the record and the data to their current places, unless nodes still run on them."""
@@ -97,14 +98,14 @@ class ClusterRecord:
         self.move_if_stopped()
         for process in self.processes:
             Path(process["ready_file"]).unlink(missing_ok=True)
-        self._load({"kept": self.kept, "scratch": self.scratch})
+        ports = self.ports | {name: node["port"] for name, node in self.nodes.items() if "port" in node}
+        self._load({"kept": self.kept, "scratch": self.scratch, "ports": ports})
 
     def delete_data(self) -> None:
         """Delete the data of the forgotten processes. Other files in a --data-dir stay."""
         for path in self._data_dirs():
             shutil.rmtree(path)
         (self.directory / KEY_FILE).unlink(missing_ok=True)
-        self.kept = None
 
     def _data_dirs(self) -> list[Path]:
         recorded = [Path(node["data_dir"]) for node in self.nodes.values() if "data_dir" in node]
@@ -130,8 +131,7 @@ class ClusterRecord:
         self.stand_in: Process | None = content.get("stand_in")
         self.setup: dict[str, Any] = content.get("setup", {})
         self.kept = content.get("kept")
-        if not self.nodes and not stored_cluster_nodes(self.kept):
-            self.kept = None
+        self.ports: dict[str, int] = content.get("ports", {})
         self.scratch = content.get("scratch") or str(_find_scratch())
 
 

@@ -59,7 +59,7 @@ from meshnode.core.backoff import backoff_delay
 from meshnode.core.decode_errors import UNDECODABLE
 from meshnode.core.host.setup_advice import start_with
 from meshnode.core.logs import get_logger
-from meshnode.errors import ConfigError, JoinError, MeshError, Unreachable
+from meshnode.errors import NO_SEED_JOINED, ConfigError, JoinError, MeshError, Unreachable
 
 log = get_logger("meshnode.membership")
 
@@ -129,7 +129,7 @@ class SeedJoiner(msgspec.Struct):
                 if earlier and loop.time() >= deadline:
                     reasons = earlier  # the deadline cut this round short, so it saw only timeouts
                 message = describe_failures(seeds, reasons)
-                raise JoinError(f"cannot join through any seed ({message}){self._missing(by_address(seeds, reasons))}")
+                raise JoinError(f"{NO_SEED_JOINED} ({message}){self._missing(by_address(seeds, reasons))}")
             if rounds >= 2 and (missing := self._missing(outcomes)) not in ("", reported):
                 log.warning(f"no mesh has been found or founded yet{missing}", seeds=list(seeds))
                 reported = missing

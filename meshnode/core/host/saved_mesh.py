@@ -34,8 +34,8 @@ DIRECTORY_VARIABLE = "MESHNODE_MESH_DIR"
 #: The node's entry in the registry. It is here because the runtime directory may be deleted when the user logs out.
 REGISTRATION_FILE = "node.json"
 #: The record of the node's process, also while it starts or drains.
-MESH_FILE = "mesh_id"  # in a data directory
 PROCESS_FILE = "process.json"
+MESH_FILE = "mesh_id"  # in a data directory
 _FILE = "mesh.json"
 _VARIABLES_FILE = "environment.json"
 _CONTENTS = (_FILE, _VARIABLES_FILE, "mesh.key", "data", "apps", "node.log", "node.log.1")
