@@ -20,6 +20,7 @@ from pathlib import Path
 
 import psutil
 
+from meshnode.cluster.security.user_key import user_key_file
 from meshnode.core.host.file_descriptors import raise_limit
 
 ROOT = Path(__file__).parents[2]
@@ -160,7 +161,8 @@ def start_node(stack: ExitStack, where: Path, name: str, flags: Sequence[str] = 
     if models:
         (where / f"{name}.toml").write_text(models)
         command += ["--models", f"{name}.toml"]
-    pid = stack.enter_context(running(*command, where=where, MESHNODE_CONFIG_FILE=""))
+    variables = {"MESHNODE_CONFIG_FILE": "", "MESHNODE_KEY_FILE": str(user_key_file())}  # the key of this process
+    pid = stack.enter_context(running(*command, where=where, **variables))
     until(ready.exists, where)
     addresses = json.loads(ready.read_text())
     return System(name, addresses["http"], [pid], addresses["gossip"])

@@ -25,6 +25,7 @@ from tests.acceptance.site_app import MODEL_PORT
 from tests.compatibility.releases import PREVIOUS, code_of
 from tests.e2e.conftest import PATIENCE_S, ROOT
 from tests.netns.site import Site, open_site
+from tests.support import node_tokens
 from tests.support.waiting import have_voters, wait_until
 
 pytestmark = [pytest.mark.netns, pytest.mark.timeout(900)]
@@ -68,6 +69,7 @@ class Office:
         if host in LAPTOPS:
             command = ["sh", "-ec", WITH_BATTERY, "sh", *command]
         code = code_of(release) if release else ROOT
+        node_tokens.remember(self.lab.variables(host))
         with (self.lab.folder / f"{host}.log").open("ab") as log:
             self.lab.processes[host] = subprocess.Popen(
                 ["ip", "netns", "exec", self.lab.namespace(host), *command],
@@ -245,7 +247,10 @@ def sleep_without_an_alert(office: Office) -> None:
     office.work()
     office.wait_until_healthy()
     for host in office.servers:
-        metrics = office.site.sh(host, "curl -s http://127.0.0.1:7705/metrics").splitlines()
+        token = office.lab.meshnode(host, "dashboard", "--token").stdout.split()[-1]
+        metrics = office.site.sh(
+            host, f"curl -s -H 'authorization: Bearer {token}' http://127.0.0.1:7705/metrics"
+        ).splitlines()
         assert {'meshnode_servers{state="dead"} 0.0', "meshnode_raft_voters_down 0.0"} <= set(metrics)
 
 

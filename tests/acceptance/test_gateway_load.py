@@ -35,7 +35,7 @@ def mesh(tmp_path: Path) -> Iterator[Cluster]:
 
 
 def request(path: str, body: str = "") -> bytes:
-    head = f"{'POST' if body else 'GET'} {path} HTTP/1.1\r\nhost: localhost\r\nx-api-key: {KEY}\r\n"
+    head = f"{'POST' if body else 'GET'} {path} HTTP/1.1\r\nhost: localhost\r\nauthorization: Bearer {KEY}\r\n"
     return f"{head}content-length: {len(body)}\r\n\r\n{body}".encode()
 
 
@@ -55,6 +55,7 @@ async def test_ten_thousand_requests_wait_while_probes_respond(mesh: Cluster) ->
 
     async with Stub(respond) as stub:
         flags = ("--model", f"m={stub.base}", "--model-key-file", str(mesh.folder / "model.key"), "--workers", "0")
+        flags += ("--token-file", str(mesh.folder / "model.key"))
         await asyncio.to_thread(mesh.start, "a", arguments=flags)
         with ExitStack() as stack:
 

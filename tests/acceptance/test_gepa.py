@@ -4,6 +4,7 @@ import json
 
 import pytest
 
+from meshnode.cluster.security.user_key import user_key_file
 from tests.e2e.conftest import cluster as cluster
 from tests.e2e.conftest import get
 from tests.meshnode.optimization.reflective.model import Dictionary, words
@@ -22,6 +23,7 @@ def test_a_takeover_repeats_only_the_requests_in_flight(cluster, request):
     priced = f'base = "{model.base}"\nprice_input = 0\nprice_output = 1000\n'
     (folder / "models.toml").write_text(f"[models.small]\n{priced}[models.big]\n{priced}")
     (folder / "data.jsonl").write_text("".join(json.dumps(one) + "\n" for one in words(64, kinds=4)))
+    cluster.environment["MESHNODE_KEY_FILE"] = str(user_key_file())  # each home would have its own
     for name in "abc":
         home = folder / f"home-{name}"
         home.mkdir()

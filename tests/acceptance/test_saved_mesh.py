@@ -112,7 +112,9 @@ async def test_commands_inspect_and_change_the_saved_mesh(laptop: CommandLine) -
         assert "meshnode up" in (await laptop.run(*command.split())).error
 
     dashboard = await laptop.start("dashboard")
-    async with httpx.AsyncClient(base_url=(await dashboard.stdout.readline()).decode().strip()) as browser:
+    url, code = (await dashboard.stdout.readline()).decode().strip().split("#sign-in=")
+    async with httpx.AsyncClient(base_url=url) as browser:
+        await browser.post("/sign-in", headers={"Authorization": f"Bearer {code}"})
         assert "server" in (await browser.get("/members")).text
 
 

@@ -8,6 +8,7 @@ import signal
 from contextlib import suppress
 from pathlib import Path
 
+from meshnode.cluster.security.user_key import user_key_file
 from tests.e2e.conftest import PATIENCE_S, processes_with
 from tests.support.commands import COMMANDS, ROOT
 from tests.support.ports import free_base
@@ -62,4 +63,5 @@ class Laptop:
 def home_of(folder: Path, host: str) -> dict[str, str]:
     home = folder / f"home-{host}"
     home.mkdir(exist_ok=True)
-    return {"HOME": str(home), "XDG_STATE_HOME": str(home / "state"), "MESHNODE_RUNS": "", "GATE_FOLDER": str(folder)}
+    places = {"HOME": str(home), "XDG_STATE_HOME": str(home / "state"), "MESHNODE_RUNS": "", "GATE_FOLDER": str(folder)}
+    return places | {"MESHNODE_KEY_FILE": str(user_key_file())}  # each home would have its own

@@ -43,12 +43,12 @@ sys.exit(7)
 
 @pytest.mark.slow
 @pytest.mark.parametrize("command", ["exec {} -- python script.py", "submit --here {} script.py"])
-def test_hold_warns_in_a_mesh_that_only_the_command_has_unless_it_was_asked_for(user, command):
+def test_hold_fails_in_a_mesh_that_only_the_command_has_unless_it_was_asked_for(user, command):
     user.script("import meshnode\nwith meshnode.connect() as mesh, mesh.hold('nightly'): pass")
-    for flag, warnings in (("", 1), ("--no-mesh", 0)):
+    for flag, errors in (("", 1), ("--no-mesh", 0)):
         done = user.run(f"meshnode {command.format(flag)}")
-        assert done.returncode == 0, done.stderr
-        assert (done.stdout + done.stderr).count("has joined no mesh") == warnings
+        assert done.returncode == errors, done.stderr
+        assert ("has joined no mesh" in done.stdout + done.stderr) == bool(errors)
 
 
 def test_piped_output_survives_the_stop_at_the_budget(user):

@@ -11,6 +11,7 @@ import meshnode.runs
 from meshnode.errors import InvalidInput
 from meshnode.storage import open_runs
 from tests.e2e.conftest import Cluster, get
+from tests.support.node_tokens import authorization
 
 pytestmark = pytest.mark.slow
 
@@ -43,7 +44,8 @@ def test_run_writes_a_table_that_another_node_exports_again(hosts, tmp_path):
     assert exported.read_bytes() == out.read_bytes()
 
 
-def test_runs_on_different_nodes_are_listed_shown_and_compared(hosts, tmp_path):
+def test_runs_on_different_nodes_are_listed_shown_and_compared(hosts, tmp_path, monkeypatch):
+    monkeypatch.setenv("MESHNODE_RUNTIME_DIR", hosts.environment["MESHNODE_RUNTIME_DIR"])  # for the tokens
     data = tmp_path / "dev.jsonl"
     data.write_text('{"text": "bad", "answer": "dab"}\n{"text": "ab", "answer": "ba"}\n')
     first, second = (
@@ -62,7 +64,8 @@ def test_runs_on_different_nodes_are_listed_shown_and_compared(hosts, tmp_path):
 
 
 @pytest.mark.parametrize(("run_id", "settings"), [("elsewhere", {"mesh": "another"}), ("unmarked", {})])
-def test_run_made_outside_the_mesh_stays_on_its_host(hosts, run_id, settings):
+def test_run_made_outside_the_mesh_stays_on_its_host(hosts, run_id, settings, monkeypatch):
+    monkeypatch.setenv("MESHNODE_RUNTIME_DIR", hosts.environment["MESHNODE_RUNTIME_DIR"])  # for the tokens
     a, b = hosts.nodes
     store = open_runs(f"sqlite:///{hosts.folder}/a.db")
     store.create_run("salaries", settings=settings, run_id=run_id)
@@ -75,7 +78,8 @@ def test_run_made_outside_the_mesh_stays_on_its_host(hosts, run_id, settings):
         assert "there is no run" in get(b.http, f"/data/runs/{run_id}{path}{at_a}")["error"]["message"]
     with pytest.raises(InvalidInput, match="there is no run"):
         meshnode.runs.load(run_id, node=b.http)
-    proxied = urllib.request.Request(f"http://{a.http}/data/runs", headers={"Forwarded": "for=unknown"})
+    headers = {"Forwarded": "for=unknown", **authorization(a.http)}
+    proxied = urllib.request.Request(f"http://{a.http}/data/runs", headers=headers)
     with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(proxied) as response:
         assert (run_id in response.read().decode()) == (run_id == "unmarked")
 

@@ -31,7 +31,7 @@ def test_a_failed_selection_during_and_after_its_cluster(laptop):
     resumed = laptop(f"runs resume {run}").stderr
     laptop(f"runs wait {run}", code=1)
     table = laptop("runs status").stdout
-    laptop("cluster down")
+    laptop("cluster down --delete")
     assert re.search(r"mood +failed", laptop("runs list").stdout)
     assert re.search("exact@FIELD.*start a new run", error)
     assert f"runs wait {run} --out FILE" in resumed

@@ -11,6 +11,7 @@ import meshnode
 from meshnode.cli.connection.http_client import get
 from meshnode.core.host import node_registry
 from meshnode.evaluation.datasets import DataWarning
+from tests.acceptance.browser.dashboard import visit
 from tests.acceptance.conftest import browser as browser
 from tests.acceptance.conftest import complaints as complaints
 from tests.acceptance.conftest import page as page
@@ -146,7 +147,7 @@ def test_the_dashboard(mesh, page, tmp_path):
     for number, (line, warning) in enumerate(lines.items()):
         command, _, rest = line.partition(" --")
         output(mesh, f"{command} --name page-{number} --{rest}", tmp_path)
-        page.goto(f"http://{mesh.nodes[0].http}/runs/{mesh.json('runs', 'wait', f'page-{number}')['run']}")
+        visit(page, f"http://{mesh.nodes[0].http}/runs/{mesh.json('runs', 'wait', f'page-{number}')['run']}")
         expect(page.locator(".warnings li", has_text=warning)).to_be_visible()
 
 

@@ -80,6 +80,7 @@ def asking(browser: object, server: PausingModelServer) -> Iterator[BlockingMesh
 
 
 def test_a_model_is_tried_from_the_page(
+    tmp_path,
     asking: BlockingMesh,
     server: PausingModelServer,
     page: Page,
@@ -108,7 +109,8 @@ def test_a_model_is_tried_from_the_page(
     expect(page.locator("#ask-answer")).to_have_text("Because ")
     expect(row).to_contain_text("1/4")
     expect(graph.locator("#mesh .link.models title")).to_contain_text("asks, models: calls in flight 1")
-    environment = {**os.environ, "COLUMNS": "120"}
+    (tmp_path / "token").write_text(node.token)
+    environment = {**os.environ, "COLUMNS": "120", "MESHNODE_TOKEN_FILE": str(tmp_path / "token")}
     top = COMMANDS.run("top", "--once", "--node", node.ready["http"], env=environment, cwd=ROOT, timeout_s=PATIENCE_S)
     assert re.search(r"small +with-model +ok +1/4 ", top.stdout), top.stdout + top.stderr
     server.let(True)

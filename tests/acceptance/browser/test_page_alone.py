@@ -236,18 +236,3 @@ def test_unknown_price_is_not_shown_as_zero(
     show(page, {}, {"/data/runs/x": run, "/data/runs/x/scores": scores}, path="/runs/x")
     expect(page.locator("#about-figures div", has_text="spent").locator("dd")).to_have_text(said)
     assert complaints == []
-
-
-def test_sign_in_is_offered_for_hidden_local_runs(
-    page: Page,
-    complaints: list[str],
-) -> None:
-    from playwright.sync_api import expect
-
-    show(page, {}, {"/sign-in": {"actor": None, "hides_local_runs": True}}, path="/runs")
-    page.get_by_role("button", name="Sign in").click()
-    expect(page.get_by_label("API key or token")).to_be_visible()
-    page.keyboard.press("Escape")
-    expect(page.locator("#sign-in")).to_have_count(0)
-    expect(page.locator("main")).to_be_visible()
-    assert complaints == []

@@ -266,8 +266,10 @@ def test_scrape_passes_promtool(told: Scrapes, promtool: str) -> None:
     assert run_check(promtool, "check", "metrics", given=told.text) == ""
 
 
-def test_alerts_are_valid_and_fire_when_they_should(promtool: str) -> None:
-    run_check(promtool, "check", "config", "prometheus.yml", folder=ALERTS.parent)
+def test_alerts_are_valid_and_fire_when_they_should(promtool: str, tmp_path: Path) -> None:
+    folder = shutil.copytree(ALERTS.parent, tmp_path / "prometheus")
+    (folder / "meshnode.key").write_text("made-up")
+    run_check(promtool, "check", "config", "prometheus.yml", folder=folder)
     run_check(promtool, "check", "config", "--syntax-only", "compose.yml", folder=ALERTS.parent)
     run_check(promtool, "test", "rules", "alerts_test.yml", folder=ALERTS.parent)
     tests = (ALERTS.parent / "alerts_test.yml").read_text()
