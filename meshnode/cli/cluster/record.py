@@ -115,10 +115,8 @@ class ClusterRecord:
     def _gather_data(self) -> None:
         """Move all data into `directory`: from the cache, where 0.9.0 had it, or from before a --data-dir was given."""
         self.check_unused()
-        own_key = self.directory / KEY_FILE
-        if Path(self.setup.get("key_file") or "").name == KEY_FILE:
-            own_key = Path(self.setup["key_file"])
-        paths = [*self._data_dirs(), own_key]
+        paths = self._data_dirs()
+        paths += {path.with_name(KEY_FILE) for path in paths}
         if self.kept is None and Path(self.scratch).is_relative_to(cache_dir().absolute()):
             self.scratch = str(_scratch_places()[0])
         moved = {str(path): str(_move_into(self.directory, path)) for path in paths}

@@ -198,8 +198,8 @@ def cluster_file() -> Path:
     """Return the path of the local cluster's record. Earlier releases may have left several; a running one wins."""
 
     def rank(path: Path) -> tuple[bool, bool]:
-        nodes = (read_private(path) or {}).get("nodes", ())
-        return any(map(is_running_here, nodes)), bool(nodes)
+        record = read_private(path) or {}
+        return any(map(is_running_here, record.get("nodes", ()))), _has_cluster(record)
 
     return max(map(cluster_file_in, runtime_paths()), key=rank)
 
@@ -208,9 +208,9 @@ def cluster_file_in(directory: Path) -> Path:
     """Return the record's path in a runtime directory. If another host has taken the usual one, this has its own."""
     usual = directory / "cluster.json"
     own = usual.parent / f"cluster-on-{origin()['host']}" / usual.name
-    nodes = {path: (read_private(path) or {}).get("nodes", ()) for path in (usual, own)}
-    is_taken = any("host" in node and not is_from_this_host(node) for node in nodes[usual])
-    return own if nodes[own] or is_taken else usual
+    nodes = (read_private(usual) or {}).get("nodes", ())
+    is_taken = any("host" in node and not is_from_this_host(node) for node in nodes)
+    return own if is_taken or _has_cluster(read_private(own) or {}) else usual
 
 
 def cluster_record() -> dict[str, Any]:
@@ -225,7 +225,10 @@ def cluster_node_names() -> list[str]:
 
 def has_cluster() -> bool:
     """Return whether a local cluster exists, even if it is down or its nodes have died."""
-    record = cluster_record()
+    return _has_cluster(cluster_record())
+
+
+def _has_cluster(record: Mapping[str, Any]) -> bool:
     return bool(record.get("nodes") or stored_cluster_nodes(record.get("kept") or record.get("scratch")))
 
 
