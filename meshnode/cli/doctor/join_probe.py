@@ -11,7 +11,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal
 
+from msgspec.structs import replace
+
 from meshnode.cluster.membership.messages import (
+    PACKET_BYTES,
     Alive,
     JoinRejection,
     JoinRequest,
@@ -27,7 +30,6 @@ from meshnode.core.decode_errors import UNDECODABLE
 
 _TIMEOUTS_S = (0.3, 0.7)  # two attempts, because a datagram may be lost
 _CONNECT_S = 2.0
-_PADDING = bytes(1112)  # nodes do not respond to shorter requests
 
 
 @dataclass(frozen=True)
@@ -58,12 +60,9 @@ def probe_node(host: str, port: int, key_file: Path | None) -> ProbeResponse | s
         over_udp = _send_probe(probe, (host, port), envelopes, "udp")
     if isinstance(over_udp, ProbeResponse):
         return over_udp
-    for envelope in envelopes:  # a node closes a connection that brings the wrong one
-        with contextlib.closing(socket.socket(_family(host), socket.SOCK_STREAM)) as probe:
-            over_tcp = _send_probe(probe, (host, port), [envelope], "tcp")
-        if isinstance(over_tcp, ProbeResponse):
-            return over_tcp
-    return over_udp
+    with contextlib.closing(socket.socket(_family(host), socket.SOCK_STREAM)) as probe:
+        over_tcp = _send_probe(probe, (host, port), envelopes, "tcp")
+    return over_tcp if isinstance(over_tcp, ProbeResponse) else over_udp
 
 
 def probe_relay(host: str, port: int, key_file: Path | None) -> ProbeResponse | None:
@@ -97,14 +96,20 @@ def _send_probe(
         for timeout_s in timeouts_s:
             sent = time.time()
             for envelope in envelopes:
-                request = JoinRequest(os.urandom(16), os.urandom(16).hex(), "doctor", "", _PADDING)
-                datagram = envelope.seal(encode_message(request), None)
+                datagram = _padded_request(envelope)
                 probe.sendall(datagram if transport == "udp" else prefix + len(datagram).to_bytes(2, "big") + datagram)
             with contextlib.suppress(TimeoutError):
                 return _receive(probe, envelopes, transport, sent, time.monotonic() + timeout_s)
     except OSError as error:
         return (error.strerror or str(error)).lower()
     return "no answer"
+
+
+def _padded_request(envelope: Envelope) -> bytes:
+    """Return a request that fills a packet. A node ignores a short one, and over TCP also a longer one."""
+    request = JoinRequest(os.urandom(16), os.urandom(16).hex(), "doctor", "")
+    room = PACKET_BYTES - 2 - len(envelope.seal(encode_message(request), None))
+    return envelope.seal(encode_message(replace(request, padding=bytes(room))), None)
 
 
 def _receive(
