@@ -16,6 +16,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+from meshnode.core.host.detached_process import wait_until
 from meshnode.core.host.node_registry import (
     cluster_file,
     cluster_file_in,
@@ -30,6 +31,7 @@ from meshnode.core.host.user_directories import cache_dir, state_dir
 from meshnode.errors import DirectoryInUse, StorageError
 
 KEY_FILE = "cluster.key"
+_RELEASE_S = 5.0
 
 Process = dict[str, Any]  # see `meshnode.testing.processes`
 
@@ -85,7 +87,10 @@ class ClusterRecord:
 
     def check_unused(self) -> None:
         """Raise DirectoryInUse if any node runs on the cluster's data."""
-        holders = {path.name: lock_holder(path / "lock") for path in self._data_dirs()}
+        locks = [path / "lock" for path in self._data_dirs()]
+        if self.nodes:  # a killed process has ended before its last thread has closed its files
+            wait_until(lambda: not any(map(lock_holder, locks)), _RELEASE_S)
+        holders = {lock.parent.name: lock_holder(lock) for lock in locks}
         in_use = [f"{name} ({holder})" for name, holder in holders.items() if holder]
         if in_use:
             raise DirectoryInUse(

@@ -88,3 +88,11 @@ def test_the_logins_directory_serves_if_the_home_is_not_writable(login, tmp_path
     with locked_record() as record:
         record.nodes["node-1"] = {"name": "node-1"}
     assert cluster_file() == login / "meshnode/cluster.json"
+
+
+def test_a_killed_node_may_release_its_lock_late(login, monkeypatch):
+    data_dir = record_cluster()
+    holders = ["process 7 on host-a"]
+    monkeypatch.setattr("meshnode.cli.cluster.record.lock_holder", lambda _: holders.pop() if holders else None)
+    processes.down(delete=True)
+    assert not data_dir.exists()
