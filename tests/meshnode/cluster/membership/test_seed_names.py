@@ -91,11 +91,17 @@ async def test_the_error_names_the_missing_founder(site):
         ([A, B, C, D, E], [B], 2, [C, D, E]),
     ],
 )
-async def test_a_minority_of_the_seeds_waits_and_says_for_whom(site, seeds, running, expect, silent):
+async def test_a_minority_of_the_seeds_waits_and_says_for_whom(site, seeds, running, expect, silent, monkeypatch):
+    warnings = []
+    monkeypatch.setattr(join, "log", SimpleNamespace(warning=lambda event, **_: warnings.append(event)))
     for host in running:
         await site.mesh.start(host, host=host, port=site.port, join=False)
-    with pytest.raises(JoinError, match=f"waiting for {', '.join(f'{one}:{site.port}' for one in silent)};"):
-        await site.founds(A, timeout_s=3, expect=expect, seeds=seeds)
+    # In any one round, a stall can make a running seed look silent too.
+    expected = f"waiting for {', '.join(f'{one}:{site.port}' for one in silent)};"
+    joining = asyncio.create_task(site.founds(A, expect=expect, seeds=seeds))
+    await until(lambda: joining.done() or any(expected in one for one in warnings), expected)
+    assert joining.cancel(), joining.result()
+    await asyncio.wait([joining])
 
 
 @pytest.mark.parametrize("seeds", [None, [A, B, C], [A, B, C, f"alias-{C}"]])
