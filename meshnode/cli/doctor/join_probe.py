@@ -11,10 +11,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal
 
-from msgspec.structs import replace
-
 from meshnode.cluster.membership.messages import (
-    PACKET_BYTES,
     Alive,
     JoinRejection,
     JoinRequest,
@@ -108,8 +105,8 @@ def _send_probe(
 def _padded_request(envelope: Envelope) -> bytes:
     """Return a request that fills a packet. A node ignores a short one, and over TCP also a longer one."""
     request = JoinRequest(os.urandom(16), os.urandom(16).hex(), "doctor", "")
-    room = PACKET_BYTES - 2 - len(envelope.seal(encode_message(request), None))
-    return envelope.seal(encode_message(replace(request, padding=bytes(room))), None)
+    sealed_bytes = len(envelope.seal(encode_message(request), None))
+    return envelope.seal(encode_message(request.padded(sealed_bytes)), None)
 
 
 def _receive(

@@ -28,7 +28,6 @@ import msgspec
 
 from channels.spec import CHANNELS, COORDINATION
 from meshnode.cluster.membership.messages import (
-    PACKET_BYTES,
     Alive,
     IdentityHolder,
     JoinRejection,
@@ -336,7 +335,7 @@ class SeedJoiner(msgspec.Struct):
         """
         loop = asyncio.get_running_loop()
         request = self._new_request()
-        request = msgspec.structs.replace(request, padding=bytes(max(0, PACKET_BYTES - 2 - len(self.seal(request)))))
+        request = request.padded(len(self.seal(request)))
         answer = self._waiting[request.nonce] = loop.create_future()
         until = min(deadline, loop.time() + _ANSWER_S)
         try:

@@ -234,6 +234,10 @@ class JoinRequest(msgspec.Struct, array_like=True, frozen=True, tag=21):
     inviter: str = ""
     protocol_level: int = 0
 
+    def padded(self, sealed_bytes: int) -> JoinRequest:
+        """Return a copy that fills a packet, given the size of this unpadded request on the wire."""
+        return msgspec.structs.replace(self, padding=bytes(max(0, PACKET_BYTES - 2 - sealed_bytes)))
+
 
 class IdentityHolder(msgspec.Struct, array_like=True, frozen=True):
     """The process that is believed to be using an identity."""

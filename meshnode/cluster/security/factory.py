@@ -11,7 +11,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from meshnode.cluster.security.keyed_mesh import MeshSecurity
-from meshnode.cluster.security.user_key import user_key_file
+from meshnode.cluster.security.user_key import is_user_key, user_key_file
 from meshnode.core.addresses import is_loopback
 from meshnode.core.node_identity import Identity
 from meshnode.errors import ConfigError
@@ -25,6 +25,11 @@ def with_default_key(config: Config) -> Config:
     if config.key_file is None and not config.insecure and is_loopback(config.bind):
         return config.model_copy(update={"key_file": user_key_file()})
     return config
+
+
+def has_own_key(config: Config) -> bool:
+    """Return whether a node's mesh has a key that other machines may get, unlike the Unix user's."""
+    return not config.insecure and not is_user_key(config.key_file)
 
 
 def open_security(config: Config, identity: Identity) -> MeshSecurity | None:

@@ -26,7 +26,7 @@ from meshnode.cluster.membership.release_info import NOT_REACHED, PROTOCOL_LEVEL
 from meshnode.cluster.membership.udp_transport import open_socket
 from meshnode.cluster.relay.monitor import Policy
 from meshnode.cluster.relay.network import RelayNetwork
-from meshnode.cluster.security.user_key import is_user_key
+from meshnode.cluster.security.factory import has_own_key
 from meshnode.core.addresses import join_address, split_address
 from meshnode.core.host.host_traits import has_battery, is_batch_job
 from meshnode.errors import ConfigError, from_fault
@@ -72,8 +72,9 @@ async def bind(
 ) -> BoundSockets:
     """Bind all sockets and register their cleanup on `stack`. Raises ConfigError."""
     base = config.port
-    has_own_key = secured is not None and not is_user_key(config.key_file)
-    policy = Policy(config.seeds, config.outbound_only, may_move(config), lambda: default_host(config), has_own_key)
+    policy = Policy(
+        config.seeds, config.outbound_only, may_move(config), lambda: default_host(config), has_own_key(config)
+    )
     network = RelayNetwork(node_id, secured.envelope if secured else None, policy)
     with _as_config_error():
         channels = await open_channels(

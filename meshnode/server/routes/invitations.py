@@ -13,7 +13,7 @@ from starlette.routing import Route
 from meshnode.cluster.invitations.service import create_invitation, list_invitations, revoke_invitation
 from meshnode.cluster.invitations.store import Invitation
 from meshnode.cluster.invitations.token import parse_token
-from meshnode.cluster.security.user_key import is_user_key
+from meshnode.cluster.security.factory import has_own_key
 from meshnode.errors import InvalidInput
 from meshnode.gateway.http.request_body import parse_body
 from meshnode.mesh import Member
@@ -46,7 +46,7 @@ async def get_invitations(request: Request) -> Response:
 async def create(request: Request) -> Response:
     """Create an invitation. This response is the only copy of its token."""
     node, body = node_of(request), await parse_body(request, CreateBody, MAX_BODY_BYTES)
-    if node.config.insecure or is_user_key(node.config.key_file):
+    if not has_own_key(node.config):
         raise InvalidInput("this mesh has no key of its own, so it cannot invite; found one with `meshnode up`")
     if not 0 < body.expires_in_s <= MAX_LIFETIME_S:
         raise InvalidInput("an invitation must expire within 30 days; give a shorter time")

@@ -10,8 +10,8 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from consensus.machines.runs import UNFINISHED
+from meshnode.cluster.security.factory import has_own_key
 from meshnode.cluster.security.key_rotation import participants, rotate_key
-from meshnode.cluster.security.user_key import is_user_key
 from meshnode.core.text.suggestions import did_you_mean
 from meshnode.detached.chunks import read_part
 from meshnode.detached.shipment import MANIFEST, read_any_copy
@@ -36,7 +36,7 @@ class RotateBody(msgspec.Struct, forbid_unknown_fields=True):
 async def rotate(request: Request) -> Response:
     """Rotate the key, and return its id and the names of the members that have it and that are locked out."""
     node, body = node_of(request), await parse_body(request, RotateBody, MAX_BODY_BYTES)
-    if node.config.insecure or is_user_key(node.config.key_file):
+    if not has_own_key(node.config):
         raise InvalidInput("this mesh has no key of its own to rotate; found one with `meshnode up`")
     excluded = _node_ids(node, body.exclude)
     if not body.force:
