@@ -66,8 +66,7 @@ def test_whatever_runs_apart_from_the_cluster_says_so(laptop):
     assert laptop.connect("seeds=()") == ([], "")
     assert laptop.connect(repr(node["gossip"])) == (["in_cluster"], "")
     assert laptop.connect(f"port={free_base()}") == (["in_cluster"], "")
-    variables, warnings = laptop.connect("data_dir='own'")
-    assert (variables, warnings.count(f"the seed {node['gossip']}")) == ([], 1)
+    assert laptop.connect("data_dir='own'") == (["in_cluster"], "")
     main = "async def main():\n async with meshnode.CoreNode(meshnode.Config(port=0)): pass"
     assert "apart from the local cluster" in laptop.python(f"import asyncio\n{main}\nasyncio.run(main())").stderr
     assert "cluster" not in laptop("exec --no-mesh -- true").stderr

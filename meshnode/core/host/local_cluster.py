@@ -1,4 +1,4 @@
-"""Finds the running nodes of `meshnode cluster up`, and formats the warnings for code that uses another mesh."""
+"""Finds the running nodes of `meshnode cluster up`, and tells code in another mesh how to join them."""
 
 from __future__ import annotations
 
@@ -44,8 +44,3 @@ def how_to_join(node: dict[str, Any]) -> str:
     """Return advice for joining one of the `running_cluster_nodes`, in words that suit flags and arguments alike."""
     key = f" and the key file {node['key_file']}" if node["key_file"] else ""
     return f"to join the cluster, give the seed {node['gossip']}{key}"
-
-
-def runs_apart(node: dict[str, Any]) -> str:
-    """Return the warning for a process without seeds, given one of the `running_cluster_nodes`."""
-    return f"this process has a mesh of its own, apart from the local cluster; {how_to_join(node)}"

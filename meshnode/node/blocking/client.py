@@ -15,7 +15,6 @@ import msgspec
 
 from meshnode.core.config.node import Config
 from meshnode.core.host.join_settings import FALLBACK_TAG, settings_for_my_mesh, settings_for_variable
-from meshnode.core.host.local_cluster import cluster_apart_from, runs_apart
 from meshnode.core.host.seeds_variable import SEEDS_VARIABLE, seeds_from_environment
 from meshnode.core.logs import get_logger
 from meshnode.core.run_warnings import RunWarnings, active_warnings
@@ -80,9 +79,6 @@ if TYPE_CHECKING:
 log = get_logger("meshnode")
 
 LEADER_TIMEOUT_S = 5.0
-
-#: With one of these, `connect` joins no mesh that its seeds do not name.
-_OWN_NODE_SETTINGS = ("key_file", "data_dir", "role")
 
 
 class BlockingMesh:
@@ -551,9 +547,9 @@ def connect(*seeds: str, app: App | str | None = None, **settings: Any) -> Block
     """Join a mesh as a client, for blocking code: notebooks, scripts, DSPy.
 
     Without seeds, it uses those in MESHNODE_SEEDS. Without these too, it joins this machine's mesh: the one saved by
-    `meshnode up` or `meshnode join`, or else that of the running nodes, such as a local cluster. If there is none, or
-    if it has a `key_file`, `data_dir` or `role` of its own, this process is a mesh by itself, as with `seeds=()`.
-    Inside a job, no seeds are needed, and hosts run the app from its files.
+    `meshnode up` or `meshnode join`, or else that of the running nodes, such as a local cluster. If there is none, this
+    process is a mesh by itself, as with `seeds=()`. Inside a job, no seeds are needed, and hosts run the app from its
+    files.
 
     Args:
         *seeds: the gossip addresses of any members, as HOST:PORT.
@@ -599,20 +595,12 @@ def _client_config(given: Mapping[str, Any]) -> Config:
     elif variable_seeds:
         found = settings_for_variable(variable_seeds, log.warning)
     else:
-        found = {"seeds": (), **_my_mesh_settings(given)}
+        found = {"seeds": (), **settings_for_my_mesh(log.warning, "pass seeds=()")}
     config = Config(**{"port": 0, "role": "client", "http": False, **found, **given})
     is_beside_node = config.data_dir is not None and is_in_use(config.data_dir)
     if config.role == "client" and config.seeds and (variable_seeds or is_beside_node):
         return without_host_settings(config, given)
     return config
-
-
-def _my_mesh_settings(given: Mapping[str, Any]) -> dict[str, Any]:
-    if not given.keys().isdisjoint(_OWN_NODE_SETTINGS):
-        if cluster := cluster_apart_from(None):
-            log.warning(runs_apart(cluster))
-        return {}
-    return settings_for_my_mesh(log.warning, "pass seeds=()")
 
 
 async def _start(config: Config, app: App | None) -> Node:

@@ -25,7 +25,7 @@ from consensus.machines.ledger import NONE
 from meshnode.cluster.membership.messages import JoinRequest
 from meshnode.cluster.membership.service import Membership
 from meshnode.core.addresses import is_loopback
-from meshnode.core.host.local_cluster import cluster_apart_from, runs_apart
+from meshnode.core.host.local_cluster import cluster_apart_from, how_to_join
 from meshnode.core.host.setup_advice import start_with
 from meshnode.core.logs import get_logger
 from meshnode.errors import JoinError
@@ -84,7 +84,7 @@ class FormerMesh:
         self.has_founded = await membership.join(config.seeds, config.join_timeout_s, expect=config.bootstrap_expect)
         cluster = None if "seeds" in config.model_fields_set else cluster_apart_from(membership.mesh_id)
         if cluster is not None:
-            log.warning(runs_apart(cluster))
+            log.warning(f"this process has a mesh of its own, apart from the local cluster; {how_to_join(cluster)}")
         return self.has_founded
 
     @property
