@@ -7,7 +7,7 @@ run waits for the hosts of its other copies; see `meshnode.detached.restored_run
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Set
 from dataclasses import dataclass, field
 
 from msgspec.structs import replace
@@ -40,8 +40,9 @@ class EndedRuns:
     records: their records with the later outcomes, by id. kept: those whose copy in this store is newer than the
     backup's. elsewhere: those whose copies are on other hosts.
 
-    Of the runs that are unfinished in the backup and have no such outcome: paused: those that must not continue by
-    themselves, because a user has stopped them or their result is lost. awaited: the hosts that may know more, by run.
+    Of the unfinished runs that have no such outcome: paused: those that must not continue by
+    themselves, because they are newer than it, a user has stopped them or their result is lost. awaited: the hosts that
+    may know more, by run.
     """
 
     records: dict[str, RunRecord] = field(default_factory=dict)
@@ -52,13 +53,22 @@ class EndedRuns:
 
 
 def find_ended_runs(
-    records: RunRecords, saved: Mapping[str, SavedRun], store: SqlCopies, own: Copy, states: LaterStates
+    records: RunRecords,
+    saved: Mapping[str, SavedRun],
+    newer: Set[str],
+    store: SqlCopies,
+    own: Copy,
+    states: LaterStates,
 ) -> EndedRuns:
-    """Compare a backup's records and runs with a stopped node's store and states. Raises StorageError."""
+    """Compare a backup's records and runs with a stopped node's store and states. Raises StorageError.
+
+    newer: the result of `keep_newer_runs`.
+    """
     ended = EndedRuns()
     for record in records:
         run_id = record.run_id
-        if record.status == "deleted" or (run_id not in saved and record.status not in UNFINISHED):
+        may_have_changed = run_id in saved or run_id in newer or record.status in UNFINISHED
+        if record.status == "deleted" or not may_have_changed:
             continue
         newest = states.record_of(run_id)
         later = None if newest is None or newest.status == "deleted" else newest  # a restore undoes a deletion
@@ -75,6 +85,11 @@ def find_ended_runs(
                 ended.records[run_id] = replace(record, status=later.status, reason=later.reason)
         if run_id in ended.records or record.status not in UNFINISHED:
             continue
+        if run_id in newer:
+            if is_listed and _is_intact(store, run_id):
+                ended.kept.add(run_id)
+            if not record.reason:
+                ended.paused.add(run_id)
         awaited = _stored_awaited(store, run_id) or _other_hosts(newest or record, own, states)
         if awaited is not None:
             ended.awaited[run_id] = awaited
@@ -123,13 +138,14 @@ def _stored_outcome(
             return None
         if run.state == "done" and part_in(store.read(run_id, "parts", RESULT - 1), RESULT) is None:
             return None  # its owner stopped before it had stored the result
-        _verify_copy(store, run_id)
     except InvalidInput:
         return None
     except StorageError as error:
         if error.reason in (Reason.NO_COPY, Reason.DAMAGED):
             return None
         raise
+    if not _is_intact(store, run_id):
+        return None
     if later is not None and later.status in (("done",) if run.state == "done" else ("failed", "cancelled")):
         return replace(record, status=later.status, reason=later.reason, done=later.done, score=later.score)
     progress = status.progress or LiveProgress()
@@ -149,10 +165,16 @@ def _is_newer(stored: SavedRun, saved: SavedRun) -> bool:
     return stored.run != saved.run
 
 
-def _verify_copy(store: SqlCopies, run_id: str) -> None:
-    """Read a whole copy. Raises StorageError if it is damaged."""
+def _is_intact(store: SqlCopies, run_id: str) -> bool:
+    """Read a whole copy, and return whether it exists and is undamaged."""
     sections: tuple[Section, ...] = ("parts", "rows")
-    for section in sections:
-        after: int | None = -1
-        while after is not None:
-            after = store.read(run_id, section, after).last
+    try:
+        for section in sections:
+            after: int | None = -1
+            while after is not None:
+                after = store.read(run_id, section, after).last
+    except StorageError as error:
+        if error.reason in (Reason.NO_COPY, Reason.DAMAGED):
+            return False
+        raise
+    return True

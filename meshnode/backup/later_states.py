@@ -1,4 +1,4 @@
-"""Finds what a data directory knows of the time after a backup, and keeps its revocations.
+"""Finds what a data directory knows of the time after a backup, and keeps its revocations and newer runs.
 
 Each state that the directory still has counts: the current one, and those that earlier restores have set aside. A
 state is later than the backup if its log index is, because indexes also grow from one epoch to the next.
@@ -6,7 +6,7 @@ state is later than the backup if its log index is, because indexes also grow fr
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -15,7 +15,7 @@ import msgspec
 from msgspec.structs import replace
 
 from consensus.machines.composite import Machine
-from consensus.machines.runs import RunRecord
+from consensus.machines.runs import ACTIVE, RunRecord
 from meshnode.errors import MeshError
 from meshnode.state.wal.disaster_recovery import salvage_machine
 from meshnode.state.wal.epochs import RAFT, state_directories
@@ -77,3 +77,24 @@ def keep_revocations(machine: Machine, later: LaterStates, created: float) -> Ke
     added = [key for key in newest if key.created_at > created and not machine.api_keys.with_digest(key.digest)]
     machine.api_keys.restore(msgspec.msgpack.encode(kept + [replace(key, expires_at=key.created_at) for key in added]))
     return KeyChanges(revoked, [key.user for key in added])
+
+
+def keep_newer_runs(machine: Machine, later: LaterStates, node_id: str, stored: Collection[str]) -> set[str]:
+    """Add the runs that began after a backup to its state, with their budgets, and return their ids.
+
+    One that was in progress is paused, because the shared state that it has used is gone. stored: the runs in this
+    node's store; one that was only there, and is no longer, is left out.
+    """
+    if not later.machines:
+        return set()
+    newest = later.machines[0]
+    machine.format = max(machine.format, newest.format)  # an earlier one may have no place for them
+    added = []
+    for record in newest.runs:
+        is_lost = record.run_id not in stored and all(copy.node == node_id for copy in record.copies)
+        if machine.runs.get(record.run_id) is None and not is_lost:
+            added.append(replace(record, status="paused", reason="") if record.status in ACTIVE else record)
+            machine.run_accounts.keep_budgets(newest.run_accounts, record.run_id)
+    machine.runs.restore(msgspec.msgpack.encode([*machine.runs, *added]))
+    machine.runs.payers |= newest.runs.payers
+    return {record.run_id for record in added}

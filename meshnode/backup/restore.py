@@ -1,8 +1,8 @@
 """Restores a backup into a stopped node, which becomes the only voter of a new epoch of the backup's mesh.
 
 The whole file is verified first. Runs and spend records are then merged into the node's stores, and the state is
-replaced last, so a restore that is interrupted can be repeated. Revocations and spending since the backup stay
-(`later_states`), and so does a run that has ended since (`ended_runs`).
+replaced last, so a restore that is interrupted can be repeated. Revocations, spending and runs since the backup stay
+(`later_states`), and so does the outcome of a run that has ended since (`ended_runs`).
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from consensus.machines.composite import Machine, SnapshotRefused
 from consensus.machines.runs import ACTIVE, Copy
 from meshnode.backup import run_pages
 from meshnode.backup.ended_runs import EndedRuns, SavedRun, find_ended_runs
-from meshnode.backup.later_states import KeyChanges, keep_revocations, read_later_states
+from meshnode.backup.later_states import KeyChanges, keep_newer_runs, keep_revocations, read_later_states
 from meshnode.backup.records import DamagedBackup, End, Header, RunPage, SpendRows, StateChunk, read_records
 from meshnode.core.decode_errors import UNDECODABLE
 from meshnode.core.host.atomic_files import write_atomic
@@ -124,18 +124,21 @@ def restore_backup(file: BinaryIO, contents: Contents, data_dir: Path, runs_url:
         has_jobs = any(record.spec.kind == JOB for record in contents.machine.runs)
         if has_jobs and isinstance(store, SqlCopies):
             store.enable_chunks()
-        epochs = _next_epochs(contents, store.fences() if isinstance(store, SqlCopies) else {})
+        fences = store.fences() if isinstance(store, SqlCopies) else {}
         own = Copy(store_id, node_id)
         later = read_later_states(data_dir, header.mesh_id, node_id, contents.machine.index)
+        newer = keep_newer_runs(contents.machine, later, node_id, fences)
+        saved = contents.runs - newer  # the backup may have caught the start of a newer one
+        epochs = _next_epochs(contents, fences)
         keys = keep_revocations(contents.machine, later, header.created)
         for state in reversed(later.machines):
             contents.machine.ledger.keep_spending(state.ledger, contents.machine.log_ms)
         ended = EndedRuns()
         if isinstance(store, SqlCopies):
-            _fence(store, epochs, contents.runs)  # so that no node which shares the store ends a run after the check
-            ended = find_ended_runs(contents.machine.runs, contents.detached, store, own, later)
-            _fence(store, epochs, ended.kept - contents.runs)
-        written = contents.runs - ended.kept - ended.elsewhere
+            _fence(store, epochs, saved)  # so that no node which shares the store ends a run after the check
+            ended = find_ended_runs(contents.machine.runs, contents.detached, newer, store, own, later)
+            _fence(store, epochs, ended.kept - saved)
+        written = saved - ended.kept - ended.elsewhere
         spend = stack.enter_context(closing(SpendDatabase(data_dir)))
         try:
             file.seek(0)
@@ -157,9 +160,11 @@ def restore_backup(file: BinaryIO, contents: Contents, data_dir: Path, runs_url:
                     f"another node removed run {min(removed)} during the restore; stop the nodes that share this run "
                     "store, and restore again"
                 )
-            for run_id in written & ended.awaited.keys():
+            for run_id in (written | ended.kept) & ended.awaited.keys():
                 _store_awaited(store, run_id, ended.awaited[run_id])
             _take_over_runs(contents.machine, written | ended.kept, own, epochs, ended)
+        if contents.machine.format >= formats.RUN_ACCOUNTS:
+            contents.machine.run_accounts.adopt()  # closes the accounts of the runs that have ended
         epoch, aside = start_epoch(data_dir, header.mesh_id, node_id, contents.machine, header.term)
         return Restored(node_id, epoch, aside, ended, keys, later.is_complete)
 
@@ -218,5 +223,3 @@ def _take_over_runs(machine: Machine, stored: Set[str], copy: Copy, epochs: dict
         else:
             records.append(record)
     machine.runs.restore(msgspec.msgpack.encode(records))
-    if ended.records and machine.format >= formats.RUN_ACCOUNTS:
-        machine.run_accounts.adopt()  # closes their accounts
