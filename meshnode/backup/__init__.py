@@ -2,6 +2,7 @@
 
 records       the file format
 collect       gathers the records from all live nodes
+carried_runs  the runs that stay from the previous backup
 run_pages     copies runs between stores
 later_states  what a data directory knows of the time after a backup
 ended_runs    the results that a restore keeps

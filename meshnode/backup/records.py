@@ -53,7 +53,8 @@ class RunPage(msgspec.Struct, array_like=True, frozen=True, tag="run"):
     """A page of a run, which is complete once a page has no `next`.
 
     delta: an encoded `Delta`. run: on the first page, the run as JSON. fence: there, that of a detached run's copy.
-    is_damaged: the page is empty, because this copy cannot be read any further.
+    is_damaged: the page is empty, because this copy cannot be read any further. store: where a run without a record was
+    read; see `End.stores`.
     """
 
     run_id: str
@@ -62,13 +63,14 @@ class RunPage(msgspec.Struct, array_like=True, frozen=True, tag="run"):
     run: bytes = b""
     fence: int | None = None
     is_damaged: bool = False
+    store: str = ""
 
 
 class End(msgspec.Struct, array_like=True, frozen=True, tag="end"):
     """The last record. warnings: what it lacks, which makes it incomplete. failure: why it was aborted, and is invalid.
 
     damaged: the runs that it lacks because they are damaged. unreachable: those of which it met no copy. notes: further
-    warnings, which do not make it incomplete.
+    warnings, which do not make it incomplete. stores: those that were read whole, by id, or else by their node's name.
     """
 
     runs: int = 0
@@ -77,6 +79,7 @@ class End(msgspec.Struct, array_like=True, frozen=True, tag="end"):
     damaged: list[str] = []
     unreachable: list[str] = []
     notes: list[str] = []
+    stores: list[str] = []
 
 
 Record: TypeAlias = Header | StateChunk | SpendRows | RunPage | End

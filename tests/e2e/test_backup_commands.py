@@ -4,11 +4,14 @@ import os
 import pty
 import subprocess
 import sys
+from contextlib import closing
 
 import pytest
 
+from meshnode.storage import open_runs
 from tests.acceptance.conftest import machines as machines
 from tests.e2e.conftest import PATIENCE_S
+from tests.meshnode.backup.backups import fill
 from tests.support.commands import COMMANDS
 from tests.support.waiting import wait_until
 
@@ -83,6 +86,31 @@ def test_an_incomplete_backup_fails_and_replaces_no_file(machines):
     assert "they are down: box" in server("restore new --dry-run")
     with (server.home / "piped").open("wb") as out:
         assert back_up(server, out, "-")[0] == 1
+
+
+@pytest.mark.slow
+def test_a_run_stays_in_the_file_until_its_own_host_has_deleted_it(machines):
+    server, box, stranger = machines
+    box.environment["MESHNODE_RUNS"] = f"sqlite:///{box.home}/runs.db"
+    server(f"up {server.flags}")
+    box(f"join {server.json('invite')['token']} --voter never {box.flags}")
+    with closing(open_runs(box.environment["MESHNODE_RUNS"])) as store:
+        fill(store, "attached", server.json("status")["mesh_id"], rows=3)
+    assert server.json("backup nightly")["runs"] == 1
+    box("down")
+    for _ in range(2):
+        assert "1 run from the previous backup stayed" in server("backup nightly")
+    stranger(f"restore {server.home}/nightly --data-dir data --runs sqlite:///restored.db")
+    with closing(open_runs(f"sqlite:///{stranger.home}/restored.db")) as store:
+        assert (store.load_run("attached").state, len(store.load_scores("attached"))) == ("done", 3)
+
+    stranger(f"up {stranger.flags}")
+    assert "backup of another mesh" in stranger(f"backup {server.home}/nightly", code=2)
+    assert server.json("restore nightly --dry-run")["runs"] == 1
+
+    box("up")
+    box("runs prune --older-than 0")
+    wait_until(lambda: server.json("backup nightly")["runs"] == 0, "a backup that reaches the box")
 
 
 @pytest.mark.slow

@@ -8,7 +8,7 @@ import sys
 import tempfile
 import time
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, BinaryIO
@@ -28,7 +28,7 @@ from meshnode.recovery import Reason
 
 if TYPE_CHECKING:
     from meshnode.backup.ended_runs import EndedRuns
-    from meshnode.backup.records import End
+    from meshnode.backup.records import End, Record
     from meshnode.backup.restore import Contents, Restored
 
 PATH = click.Path(path_type=Path, dir_okay=False)
@@ -45,37 +45,32 @@ def backup(file: str, node: MeshConnection, as_json: bool) -> None:
 
     The backup has the variables, API keys, limits, spend, promotions, runs and jobs of all live nodes, but no key
     files. It needs the node's token. FILE is readable by its owner only. If anything is missing, as while a node is
-    down, the command exits with 1, and writes FILE only if it does not exist yet.
+    down, the command exits with 1, and writes FILE only if it does not exist yet. The runs of a client or
+    a short-lived node that is gone stay in an existing FILE.
     """
-    from meshnode.backup.records import DamagedBackup, End, read_records
+    from meshnode.backup.carried_runs import with_carried_runs
+    from meshnode.backup.records import DamagedBackup, read_records
 
     path = Path("/dev/stdout" if file == "-" else file)
     is_stdout = descriptor_of(path) == 1
     name = "standard output" if is_stdout else str(path)
     if is_stdout and as_json:
         raise ConfigError("the backup and --json cannot share standard output; omit --json, or name a file")
-    size = 0
     try:
         with AtomicFile(path) as pending:
             if pending.file.isatty():
                 raise ConfigError(f"{name} is a terminal, and a backup is binary; pipe or redirect it, or name a file")
             if is_stdout:
                 reserve_stdout()
+            is_replacing = path.is_file() and not is_stdout
             with get_stream(node, "/backup?incomplete=true") as response:
-
-                def copy(count: int) -> bytes:
-                    nonlocal size
-                    data = response.read(count)
-                    try:
-                        size += pending.file.write(data)
-                    except OSError as error:  # not an error of the connection
-                        raise _unwritable(name, error) from None
-                    return data
-
-                end = next(record for record in read_records(copy) if isinstance(record, End))
+                records = read_records(response.read)
+                if is_replacing:
+                    records = with_carried_runs(records, path)
+                end, size = _write(records, pending.file, name)
             for warning in (*end.warnings, *end.notes):
                 print_status(f"warning: {warning}")
-            if end.warnings and path.is_file() and not is_stdout:  # it may have the last intact copies
+            if end.warnings and is_replacing:  # it may have the last intact copies
                 raise _incomplete(end, f"{name} was not replaced, but a new file would get the rest")
             pending.commit()
     except DamagedBackup as error:
@@ -116,8 +111,8 @@ def restore(
 
     Run it on one host, as the node's user, while that node is stopped. The node then starts as the only voter of a new
     epoch, and every node that it reaches follows it. Their runs stay visible, and their earlier state is kept in their
-    data directories. Revocations, spending and ended runs stay, as far as this data directory knows of them. A damaged
-    backup is rejected before anything changes.
+    data directories. Revocations, spending, results and newer runs stay, as far as this data directory knows of them. A
+    damaged backup is rejected before anything changes.
     """
     from meshnode.backup.records import DamagedBackup
     from meshnode.backup.restore import restore_backup, verify_backup
@@ -175,6 +170,24 @@ def restore(
         print_status(
             f"start the node with {flags}, as flags of `meshnode up` or `start`; the other nodes follow by themselves"
         )
+
+
+def _write(records: Iterable[Record], file: BinaryIO, name: str) -> tuple[End, int]:
+    """Write a backup, and return its last record and its size."""
+    from meshnode.backup.records import SIGNATURE, End, RecordEncoder
+
+    def write(data: bytes) -> int:
+        try:
+            return file.write(data)
+        except OSError as error:  # not an error of the connection
+            raise _unwritable(name, error) from None
+
+    encoder = RecordEncoder()
+    size = write(SIGNATURE)
+    for record in records:
+        size += write(encoder.encode(record))
+    assert isinstance(record, End), "read_records checks the order"
+    return record, size
 
 
 @contextmanager
@@ -241,7 +254,7 @@ def _restore_warnings(contents: Contents, done: Restored) -> list[str]:
         warnings.append(f"these users' keys are newer than the backup, and have expired: {', '.join(users)}")
     if paused := sorted(done.ended.paused):
         warnings.append(
-            "runs and jobs that were stopped since the backup, or whose later result is lost, are paused: "
+            "runs and jobs that began or were stopped since the backup, or whose later result is lost, are paused: "
             f"{len(paused)}, such as {', '.join(paused[:MAX_NAMED_RUNS])}"
         )
     if active := [record.run_id for record in contents.machine.runs if record.status in ACTIVE]:
