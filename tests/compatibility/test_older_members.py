@@ -25,6 +25,8 @@ def mesh(request, tmp_path):
         if request.param == "with a key":
             assert command(mesh, "today", "keygen --out mesh.key")[0] == 0
             mesh.variables["MESHNODE_KEY_FILE"] = str(tmp_path / "mesh.key")
+        else:
+            mesh.variables |= {"MESHNODE_KEY_FILE": "", "MESHNODE_INSECURE": "1"}
         yield mesh
 
 
@@ -68,6 +70,20 @@ def test_one_that_enters_through_the_previous_release_is_refused_until_it_is_upg
     mesh.start("today", "old", new["gossip"], options=("--role", "client"))
     wait_until(lambda: state_of("old", new) == "alive", "the upgraded member")
     assert "releases" not in get(new["http"], "/health")["components"]
+
+
+def test_a_mesh_without_a_key_upgrades_node_by_node_with_insecure(tmp_path):
+    with closing(Mesh(tmp_path)) as mesh:
+        mesh.variables["MESHNODE_KEY_FILE"] = ""
+        first = mesh.start(PREVIOUS, "first")
+        second = mesh.start(PREVIOUS, "second", first["gossip"])
+        assert command(mesh, PREVIOUS, "vars register kept int 7 --node first")[0] == 0
+        mesh.stop("second")
+        second = mesh.start("today", "second", first["gossip"], options=("--insecure",))
+        assert command(mesh, "today", "vars get kept --node second")[1].splitlines()[-1] == "7"
+        mesh.stop("first")
+        mesh.start("today", "first", second["gossip"], options=("--insecure",))
+        assert command(mesh, "today", "vars get kept --node first")[1].splitlines()[-1] == "7"
 
 
 def test_restart_keeps_a_node_running_while_its_peers_are_too_old(tmp_path):
