@@ -95,6 +95,9 @@ def find_ended_runs(
             ended.awaited[run_id] = awaited
         if newest is not None and (_is_stopped_by_user(newest) or (newest.status == "done" and awaited is None)):
             ended.paused.add(run_id)
+    for payer in {payer for run_id in ended.paused for payer in records.payers.get(run_id, ())} - ended.records.keys():
+        if (job := records.get(payer)) is not None and job.status in ACTIVE:
+            ended.paused.add(payer)  # its script would fail when it waits for its paused child
     return ended
 
 

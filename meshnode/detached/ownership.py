@@ -230,6 +230,8 @@ class RunOwnership:
         for run_id, owned in self._owned.items():
             if (record := records.get(run_id)) is not None:
                 owned.follow(record)
+            else:  # a restore has dropped it, and so its budget
+                owned.stop(0.0)
         if self._queued:
             alive = {one.node_id for one in self._mesh.members() if one.state == "alive"}
             for run_id, (seen, until) in list(self._queued.items()):

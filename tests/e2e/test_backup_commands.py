@@ -23,6 +23,14 @@ open("best.json", "w").write(str(time.time()))
 sys.exit(int(sys.argv[2]))
 """
 
+PARENT = """
+import os, sys, time, meshnode
+while not os.path.exists(sys.argv[1]):
+    time.sleep(0.05)
+with meshnode.connect() as mesh:
+    sys.exit(mesh.jobs.submit(["job.py", sys.argv[2], "0"], name="child").wait().exit_code)
+"""
+
 
 def back_up(machine, out, *arguments):
     """Run `backup -` with this stdout, and return its exit code and its lines on stderr."""
@@ -171,6 +179,26 @@ def test_jobs_that_have_ended_since_keep_their_files_after_a_key_rotation(machin
     assert saved("after") == before
     assert all(server.json(f"runs status {name}")["status"] == name for name in ("done", "failed", "cancelled"))
     assert server.json("models limit")["limits"] == []
+
+
+@pytest.mark.slow
+def test_a_job_is_paused_and_resumed_with_the_child_that_it_has_submitted_since(machines):
+    server, *_ = machines
+    server(f"up --accept-apps --job-slots 2 {server.flags}")
+    (server.home / "project").mkdir()
+    (server.home / "project/job.py").write_text(JOB)
+    (server.home / "project/parent.py").write_text(PARENT)
+    server(f"submit --folder project --name parent --budget-usd 1 parent.py {server.home}/start {server.home}/gate")
+    server("backup nightly")
+    (server.home / "start").touch()
+    wait_until(lambda: "child" in server("runs status"), "the child")
+    server("down")
+    assert "are paused: 2" in server("restore nightly")
+    server("up")
+    assert [server.json(f"runs status {name}")["status"] for name in ("parent", "child")] == ["paused", "paused"]
+    (server.home / "gate").touch()
+    server("runs resume parent")
+    server("runs wait parent")
 
 
 @pytest.mark.slow

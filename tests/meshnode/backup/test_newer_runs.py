@@ -94,3 +94,15 @@ async def test_a_run_whose_only_copy_is_lost_does_not_make_backups_incomplete(la
     run = await submit(server)
     node, _ = await restore(lab, backup, loses_store=True)
     assert (record_of(node, run), (await take(node))[-1].warnings) == (None, [])
+
+
+async def test_a_run_that_the_restored_disk_does_not_know_is_stopped_by_its_host(lab, server):
+    backup = await take(server)
+    run = await submit(server)
+    await until(lambda: lab.count("a") == 20, "the first rows")
+    await lab.start("b", data_dir=lab.folder / "b")
+    await restore(lab, backup, "b", loses_state=True, loses_store=True)
+    await until(lambda: record_of(server, run) is None, "the new epoch")
+    await until(lambda: not server.detached.ownership.owns(run.id), "the end of the run")
+    stored = await server.detached.store.call(lambda store: store.load_run(run.id))
+    assert (stored.state, lab.count("a")) == ("stopped", 20)
