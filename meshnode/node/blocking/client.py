@@ -582,8 +582,6 @@ def _is_private_unasked(mesh: BlockingMesh, config: Config, given: Mapping[str, 
     """Return whether this client, or the command that runs it, has founded a mesh only because it found none."""
     if config.seeds:
         return is_in_job() and any(FALLBACK_TAG in member.tags for member in mesh.members())
-    if config.port != 0 or config.role == "node":  # it expects others to join
-        return False
     return not isinstance(given.get("seeds"), tuple | list)  # an empty string is more likely an unset variable
 
 

@@ -283,13 +283,13 @@ def test_ctrl_c_around_a_blocking_call_ends_the_session(block, has_run, call):
         wait_until(lambda: not len(mesh._node.mesh.state.machine.sessions), "the release")
 
 
-@pytest.mark.parametrize("settings", [{}, {"seeds": ""}])
+@pytest.mark.parametrize("settings", [{}, {"seeds": ""}, {"role": "node"}])
 def test_hold_raises_in_a_private_mesh_that_nobody_asked_for(settings):
     with meshnode.connect(**settings) as mesh, pytest.raises(meshnode.ConfigError, match="has joined no mesh"):
         mesh.hold("one")
 
 
-@pytest.mark.parametrize("settings", [{"seeds": ()}, {"role": "node"}])
+@pytest.mark.parametrize("settings", [{"seeds": ()}, {"seeds": (), "role": "node"}])
 def test_hold_works_in_a_mesh_that_was_meant_to_be_private(settings):
     with meshnode.connect(**settings) as mesh, mesh.hold("one") as session:
         assert session.alive
