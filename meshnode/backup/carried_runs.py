@@ -7,37 +7,38 @@ responded without it, which means that someone has deleted it.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from contextlib import suppress
 from pathlib import Path
 
 from msgspec.structs import replace
 
 from meshnode.backup.records import DamagedBackup, End, Header, Record, RunPage, read_records
 from meshnode.core.text.counts import counted
-from meshnode.errors import ConfigError, StorageError
+from meshnode.errors import ConfigError, InvalidInput, StorageError
 
 
 def with_carried_runs(records: Iterable[Record], earlier_file: Path) -> Iterator[Record]:
-    """Yield a new backup with those runs. Raises StorageError, or ConfigError if the file is another mesh's backup."""
-    earlier = _intact_records(earlier_file)
-    earlier_header = next(earlier, None)
+    """Yield a new backup with those runs. Raises MeshError unless the file is an intact backup of the same mesh."""
+    earlier = _read(earlier_file)
     complete: set[str] = set()
     for record in records:
-        if isinstance(record, End):
-            yield from _carry(earlier, complete, record)
-            return
-        if isinstance(record, Header) and isinstance(earlier_header, Header):
-            if record.mesh_id != earlier_header.mesh_id:
+        if isinstance(record, Header):
+            header = next(earlier)
+            if isinstance(header, Header) and header.mesh_id != record.mesh_id:
                 raise ConfigError(f"{earlier_file} is the backup of another mesh; name another file, or delete it")
         elif isinstance(record, RunPage) and record.next is None:
             complete.add(record.run_id)
-        yield record
+        if isinstance(record, End):
+            yield from _carry(earlier, complete, record)
+        else:
+            yield record
 
 
-def _intact_records(path: Path) -> Iterator[Record]:
+def _read(path: Path) -> Iterator[Record]:
     try:
-        with path.open("rb") as file, suppress(DamagedBackup):
+        with path.open("rb") as file:
             yield from read_records(file.read)
+    except DamagedBackup as error:
+        raise InvalidInput(f"{path} was not replaced, because {error}; name another file, or delete it") from None
     except OSError as error:
         raise StorageError(f"cannot read the previous backup {path}: {error.strerror}; name another file") from None
 

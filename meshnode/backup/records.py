@@ -70,7 +70,7 @@ class End(msgspec.Struct, array_like=True, frozen=True, tag="end"):
     """The last record. warnings: what it lacks, which makes it incomplete. failure: why it was aborted, and is invalid.
 
     damaged: the runs that it lacks because they are damaged. unreachable: those of which it met no copy. notes: further
-    warnings, which do not make it incomplete. stores: those that were read whole, by id, or else by their node's name.
+    warnings, which do not make it incomplete. stores: those that were read whole, as NODE_ID/STORE_ID.
     """
 
     runs: int = 0

@@ -21,6 +21,7 @@ from meshnode.recovery import Reason
 from meshnode.storage import default_url, open_runs
 from meshnode.storage.copies import PRUNED, Delta
 from meshnode.storage.disk_space import why_full
+from meshnode.storage.files import FileRuns
 from meshnode.storage.runs import MESH, PAGE_BYTES, Run, Runs, load_page
 from meshnode.storage.sql_copies import SqlCopies
 from meshnode.storage.sql_engines import EXCLUSIVE, storage_error
@@ -77,6 +78,8 @@ def list_runs(meshes: Collection[str], before: float | None) -> tuple[str, list[
     """Return the default store's id, the ids of some runs of these meshes, and the next `before`, if there are more."""
     with _opened_for_reading() as (store, store_id):
         runs = store.list_runs(limit=LISTED, before=before)
+        if isinstance(store, FileRuns):
+            store_id = store.identify()
     ids = [run.run_id for run in runs if run.settings.get(MESH, "") in meshes]
     return store_id, ids, runs[-1].created if len(runs) == LISTED else None
 

@@ -59,7 +59,7 @@ class AbsentServers:
     def apply(self, change: MemberChange) -> None:
         """Follow a membership change."""
         member = change.member
-        may_return = member.role == "node" and not member.diskless and not is_disposable(member)
+        may_return = member.role == "node" and not is_disposable(member)
         if "alive" in (member.state, change.before):  # it has returned, or a successor has its name
             self._removed.discard(member.name)
         if member.retiring or member.state == "alive":
@@ -89,8 +89,8 @@ class AbsentServers:
 
 
 def is_disposable(member: Member) -> bool:
-    """Return whether a node's host is expected to disappear without retiring, like a batch job or a spot instance."""
-    return member.voter == "never" or (member.batch_job and member.voter != "always")
+    """Return whether a node is expected to vanish without retiring, like a script, a batch job or a spot instance."""
+    return member.diskless or member.voter == "never" or (member.batch_job and member.voter != "always")
 
 
 async def list_absent_servers(mesh: Mesh) -> set[str]:

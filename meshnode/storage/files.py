@@ -1,5 +1,6 @@
 """A run store with one directory of plain files per run:
 
+    .id                     tells a backup that this is still the same store
     RUN/run.json            the run; replaced atomically
     RUN/points.jsonl        its metrics, one per line; append-only
     RUN/finished.jsonl      its finished examples in completion order; append-only
@@ -15,6 +16,7 @@ from __future__ import annotations
 import fcntl
 import os
 import re
+import secrets
 import threading
 import time
 from bisect import bisect_right
@@ -127,6 +129,16 @@ class FileRuns(Runs):
             directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         except OSError as error:
             raise _storage_error(directory, error) from None
+
+    def identify(self) -> str:
+        """Return the store's id, or "" if it has none and cannot be written."""
+        file = self._directory / ".id"
+        try:
+            if not file.exists():
+                write_atomic(file, secrets.token_bytes(16))
+            return file.read_bytes().hex()
+        except OSError:
+            return ""
 
     def create_run(
         self, program: str, *, kind: str = "evaluation", settings: Mapping[str, Any] | None = None, run_id: str = ""

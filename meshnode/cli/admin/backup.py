@@ -45,8 +45,8 @@ def backup(file: str, node: MeshConnection, as_json: bool) -> None:
 
     The backup has the variables, API keys, limits, spend, promotions, runs and jobs of all live nodes, but no key
     files. It needs the node's token. FILE is readable by its owner only. If anything is missing, as while a node is
-    down, the command exits with 1, and writes FILE only if it does not exist yet. The runs of a client or
-    a short-lived node that is gone stay in an existing FILE.
+    down, the command exits with 1, and writes FILE only if it does not exist yet. An existing FILE must be a
+    backup of this mesh, and keeps the runs of the clients and short-lived nodes that are gone.
     """
     from meshnode.backup.carried_runs import with_carried_runs
     from meshnode.backup.records import DamagedBackup, read_records
@@ -62,7 +62,7 @@ def backup(file: str, node: MeshConnection, as_json: bool) -> None:
                 raise ConfigError(f"{name} is a terminal, and a backup is binary; pipe or redirect it, or name a file")
             if is_stdout:
                 reserve_stdout()
-            is_replacing = path.is_file() and not is_stdout
+            is_replacing = path.is_file() and path.stat().st_size > 0 and not is_stdout
             with get_stream(node, "/backup?incomplete=true") as response:
                 records = read_records(response.read)
                 if is_replacing:

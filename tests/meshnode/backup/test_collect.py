@@ -70,7 +70,12 @@ async def test_a_stopped_server_is_named_by_every_member_until_it_is_retired(nod
 
 @pytest.mark.parametrize(
     ("role", "has_disk", "how", "expected"),
-    [("node", True, "leave", []), ("client", True, "stop", []), ("node", False, "stop", [DOWN])],
+    [
+        ("node", True, "stop", [DOWN]),
+        ("node", True, "leave", []),
+        ("client", True, "stop", []),
+        ("node", False, "stop", []),
+    ],
 )
 async def test_only_a_node_that_may_return_is_named(nodes, tmp_path, role, has_disk, how, expected):
     first = await nodes.start("a", data_dir=tmp_path / "a")
