@@ -8,6 +8,7 @@
     run_kind      describes a kind of run         program_kinds evaluation, optimization, selection
     run_traits    a kind's effect on ownership    budget        spending from before an account
     attached_runs hands over the runs without a record when their host leaves
+    lost_records  rebuilds a record from a run's copy
     repointed_models whether a job's stored results are those of today's models
 
 The replicated record and its safety rules are in `consensus.machines.runs`.

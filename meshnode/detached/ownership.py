@@ -22,6 +22,7 @@ from consensus.machines.runs import ACTIVE, ClaimRun, Copy, ReportRun, RunRecord
 from meshnode.core.fan_out import alive_peers, request_all
 from meshnode.core.logs import get_logger
 from meshnode.core.text.redaction import hide_in_text
+from meshnode.detached.budget import has_budget
 from meshnode.detached.children import pause_job
 from meshnode.detached.copy_writer import CopyWriter
 from meshnode.detached.local_store import LocalStore
@@ -346,7 +347,7 @@ class RunOwnership:
                 await writer.drop_absent_mirror()
                 await writer.fence()
                 await collect_later_responses(self._mesh, record, writer)
-                await stored.begin()
+                await stored.begin(has_budget=has_budget(self._mesh, record))
                 if amend is not None:
                     await amend(writer)
                 if not writer.is_handed_over:
@@ -365,7 +366,7 @@ class RunOwnership:
         try:
             await writer.fence()
             await collect_later_responses(self._mesh, record, writer)
-            await stored.begin()
+            await stored.begin(has_budget=has_budget(self._mesh, record))
             with run_context(budget_usd=record.budget, wind_down=owned.wind_down):
                 engine = asyncio.create_task(self._execute(record, writer, owned.progress))
             helpers = (writer.maintain(owned.progress), stored.watch(), owned.wind_down.cancel_when_finished(engine))

@@ -16,6 +16,7 @@ from meshnode.mesh import Mesh
 from meshnode.models.limits.spend_replication import unreachable_sources
 from meshnode.runs.titles import shown_program
 
+RECORD_LOST = "it had not succeeded when the mesh lost its record, as in the restore of an older backup"
 POLL_S = 2.0
 CATCH_UP_ATTEMPTS = 6
 
@@ -168,6 +169,8 @@ def node_name(mesh: Mesh, node: str) -> str:
 def _reason(mesh: Mesh, record: RunRecord, polled: LiveProgress | MeshError | None, kind: RunTraits) -> str:
     if isinstance(polled, LiveProgress) and polled.is_stopping:
         return "waiting for the work in flight to finish"
+    if record.status == "failed":
+        return record.reason or RECORD_LOST
     if record.status not in ACTIVE:
         return record.reason
     outage = mesh.state.freshness.outage

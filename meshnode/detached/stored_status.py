@@ -9,7 +9,7 @@ from collections.abc import Callable, Collection, Sequence
 import msgspec
 from msgspec.structs import replace
 
-from consensus.machines.runs import RunRecord
+from consensus.machines.runs import RunRecord, RunSpec
 from meshnode.core.decode_errors import UNDECODABLE
 from meshnode.core.logs import get_logger
 from meshnode.core.text.json_text import from_json, to_json
@@ -50,7 +50,8 @@ class StoredStatus(msgspec.Struct, frozen=True):
     """The latest status that an owner has stored.
 
     epoch: that of the latest execution. refusals: the shared budgets that paused it. notified: the last event that was
-    posted to its webhook. pause: why that execution paused itself. awaited: set by a restore.
+    posted to its webhook. pause: why that execution paused itself. awaited: set by a restore. spec and
+    has_budget: for a record that is lost; see `lost_records`.
     """
 
     epoch: int = 0
@@ -59,6 +60,8 @@ class StoredStatus(msgspec.Struct, frozen=True):
     notified: str = ""
     pause: Pause | None = None
     awaited: AwaitedHosts | None = None
+    spec: RunSpec | None = None
+    has_budget: bool = False
 
 
 def part_in(page: Delta, number: int) -> bytes | None:
@@ -131,12 +134,13 @@ class StatusWriter:
         self._notified = notified
         self._stored: StoredStatus | None = None
 
-    async def begin(self) -> None:
+    async def begin(self, *, has_budget: bool) -> None:
         """Load the status, and store that an execution has begun or an event was posted. Call after fencing."""
         self._stored = stored = await load_status(self._writer.store, self._record.run_id)
         if self._record.status == "running":
             self._live.waiting_since = None if stored.progress is None else stored.progress.waiting_since
             stored = replace(stored, epoch=self._record.epoch, refusals=(), pause=None)
+            stored = replace(stored, spec=self._record.spec, has_budget=has_budget)
         await self._save(replace(stored, awaited=None))
 
     async def watch(self) -> None:

@@ -20,9 +20,9 @@ from meshnode.mesh import Request
 from meshnode.runs.titles import shown_program
 from meshnode.server.node_protocol import ServedNode
 from meshnode.server.responses import to_json
-from meshnode.storage.copies import PRUNED, fence_of
 from meshnode.storage.remote import RemoteRuns
 from meshnode.storage.run_liveness import MESH_STATUS
+from meshnode.storage.run_owner import run_by
 from meshnode.storage.runs import LAST, MESH, NAME, Run, is_generated_id, user_in
 
 QUERY_TIMEOUT_S = 30.0
@@ -44,29 +44,12 @@ class QueryRuns(Request[bytes], array_like=True, frozen=True):
     given: dict[str, str]
 
 
-class GetFences(Request[dict[str, int]], array_like=True, frozen=True):
-    """Request for the fencing tokens of a peer's copies of these runs. The newest copy has the highest."""
-
-    command: ClassVar[str] = "mesh.observe.fences"
-    reply: ClassVar[Any] = dict[str, int]
-
-    run_ids: list[str]
-
-
-class NewestCopy(NamedTuple):
-    """The newest reachable copy of a detached run."""
-
-    node: str
-    fence: int
-
-
 class IdentifiedRun(NamedTuple):
-    """A run's id and form. form: None if no reachable node has it. newest_copy: of a detached run without a record."""
+    """A run's id and form. form: None if no reachable node has it."""
 
     run_id: str
     form: Form | None
     record: RunRecord | None = None
-    newest_copy: NewestCopy | None = None
 
 
 class MeshRuns:
@@ -85,7 +68,6 @@ class MeshRuns:
     def serve(self) -> None:
         """Register the handler for peers' queries."""
         self._mesh.serve(QueryRuns, lambda message, _caller: self._query_local(message.question, message.given))
-        self._mesh.serve(GetFences, lambda message, _caller: self._local_fences(message.run_ids))
 
     async def newest(self, params: Mapping[str, str], only: Collection[str] | None = None) -> list[dict[str, Any]]:
         """List the newest runs of all responsive nodes, or of this one and `only`. A run with copies appears once."""
@@ -96,36 +78,13 @@ class MeshRuns:
         for node, listed in lists.items():
             for run in msgspec.json.decode(listed):
                 copies.setdefault(run["run_id"], {})[node] = run
-        holders = {run: [one for one in _holders(records.get(run)) if one in found] for run, found in copies.items()}
-        differing = [run for run, found in copies.items() if not holders[run] and _differ(found.values())]
-        newest, runs = await self.newest_copies(differing), []
+        runs = []
         for run, found in copies.items():
             if (record := records.get(run)) is None or record.status != "deleted":
-                preferred = [*holders[run], *([newest[run].node] if run in newest else ()), *found]
-                node = next(one for one in preferred if one in found)
+                node = next(one for one in (*_holders(record), *found) if one in found)
                 runs.append({**_for_display(found[node], record), "node": node, "node_name": names.get(node)})
         ordered = sorted(runs, key=lambda run: (run["created"], run["run_id"]), reverse=True)
         return ordered[: int(params.get("limit", 100))]  # validated by the local query
-
-    async def newest_copies(self, run_ids: list[str]) -> dict[str, NewestCopy]:
-        """Compare the copies of detached runs that no record lists, as after the restore of an older backup."""
-        if not run_ids:
-            return {}
-        peers = await request_all(self._mesh, self._peers(), GetFences(run_ids), timeout_s=LIST_S)
-        newest: dict[str, NewestCopy] = {}
-        for node, fences in {self._mesh.me.node_id: await self._local_fences(run_ids), **peers.replies}.items():
-            for run, fence in fences.items():
-                if run not in newest or fence > newest[run].fence:
-                    newest[run] = NewestCopy(node, fence)
-        return newest
-
-    async def _local_fences(self, run_ids: list[str]) -> dict[str, int]:
-        store = self._node.detached.store
-        with suppress(MeshError):  # a broken store has nothing to offer
-            if self._mesh.me.role == "node" and await store.may_have_copies():
-                fences = await store.fences()
-                return {run: fences[run] for run in run_ids if fences.get(run, PRUNED) != PRUNED}
-        return {}
 
     async def find(self, run: str) -> str:
         """Translate a name or "last" into the id of the newest such run. An id or an unknown name is returned as it is.
@@ -176,10 +135,8 @@ class MeshRuns:
                 return to_json(_for_display(msgspec.json.decode(response), record)) if has_status else response
         # Other nodes may share a holder's database. An unlisted copy may be stale, so it reports its own status.
         try:
-            if not has_status:
-                return await self._query_any(query, params, node)
-            response, _ = await self._query_newest(query, params, node)
-            return to_json(_for_display(msgspec.json.decode(response), None))
+            response = await self._query_any(query, params, node)
+            return to_json(_for_display(msgspec.json.decode(response), None)) if has_status else response
         except InvalidInput:
             if record is None and (problem := self._mesh.state.freshness.problem):
                 raise Unreachable(f"no reachable node has run {run}, and {problem}") from None
@@ -239,21 +196,20 @@ class MeshRuns:
         if record is not None:
             return IdentifiedRun(run_id, "detached", record)
         try:
-            response, copy = await self._query_newest("records", {"run": run_id}, "")
+            response = await self._query_any("records", {"run": run_id}, "")
         except (InvalidInput, Unreachable):
             return IdentifiedRun(run_id, None)
         run = msgspec.json.decode(response, type=Run)
         if not run.settings.get("detached") or run.settings.get(MESH) != self._node.ready["mesh_id"]:
             # Of another mesh's run, too, only the stored copy is known here.
-            return IdentifiedRun(run_id, "attached", newest_copy=copy)
+            return IdentifiedRun(run_id, "attached")
         if not is_current or await self._node.detached.submitter.is_in_flight(run_id):
             return IdentifiedRun(run_id, "detached")
         await self._mesh.state.barrier("linearizable")  # its submission may have just ended
         if (record := self._mesh.state.machine.runs.get(run_id)) is not None:
             return IdentifiedRun(run_id, "detached", record)
-        has_started = run.state != "running" or (copy is not None and copy.fence >= fence_of(1))
-        if has_started:  # it has lost its record
-            return IdentifiedRun(run_id, "attached", newest_copy=copy)
+        if run.state != "running" or run_by(run.summary) is not None:  # it will get its lost record back
+            return IdentifiedRun(run_id, "attached")
         return IdentifiedRun(run_id, "upload")
 
     async def discard_upload(self, name: str) -> str:
@@ -266,20 +222,6 @@ class MeshRuns:
         await audit_on_server(self._mesh, "run.delete", target=run_id)
         return run_id
 
-    async def _query_newest(self, query: str, params: Mapping[str, str], hint: str) -> tuple[bytes, NewestCopy | None]:
-        """Like `_query_any`, for a response with the run's settings. Later queries go to the same copy."""
-        run, response = params["run"], await self._query_any(query, params, hint)
-        is_detached = msgspec.json.decode(response)["settings"].get("detached")
-        if not is_detached or (copy := (await self.newest_copies([run])).get(run)) is None:
-            return response, None
-        self._remember(run, copy.node)
-        return await self._query_any(query, params, hint), copy
-
-    def _remember(self, run: str, node: str) -> None:
-        if len(self._locations) >= MAX_LOCATIONS:
-            self._locations.clear()
-        self._locations[run] = node
-
     async def _query_any(self, query: str, params: Mapping[str, str], hint: str) -> bytes:
         """Try the likely nodes, then search the mesh."""
         run, errors = params["run"], []
@@ -289,7 +231,9 @@ class MeshRuns:
             except MeshError as error:
                 errors.append(error)
         for node in await self._query_peers("rows", {"run": run}, LOCATE_S):  # selects no row
-            self._remember(run, node)
+            if len(self._locations) >= MAX_LOCATIONS:
+                self._locations.clear()
+            self._locations[run] = node
             return await self._query_node(node, query, params)
         raise errors[-1]
 
@@ -325,10 +269,6 @@ class MeshRuns:
 
 def _holders(record: RunRecord | None) -> list[str]:
     return [] if record is None else [copy.node for copy in record.copies]
-
-
-def _differ(copies: Collection[Mapping[str, Any]]) -> bool:
-    return len({(one["state"], one.get("score")) for one in copies}) > 1
 
 
 def _for_display(run: dict[str, Any], record: RunRecord | None) -> dict[str, Any]:

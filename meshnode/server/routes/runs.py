@@ -27,7 +27,6 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from meshnode.core.server_audit import audit_on_server
-from meshnode.detached.status import node_name
 from meshnode.evaluation.active_runs import wait_for_end
 from meshnode.gateway.http.request_body import parse_body
 from meshnode.server.mesh_runs import MeshRuns
@@ -77,10 +76,8 @@ class RunRoutes:
 
     async def _resolve(self, request: Request) -> Response:
         runs = self._runs_for(request)
-        run, form, record, copy = await runs.identify(request.path_params["run"])
-        more: dict[str, object] = {} if record is None else {"by": record.spec.by}
-        if copy is not None and "copy" in request.query_params:
-            more["newest_copy"] = {"node": node_name(self._mesh, copy.node), "fence": copy.fence}
+        run, form, record = await runs.identify(request.path_params["run"])
+        more = {} if record is None else {"by": record.spec.by}
         return json_response({"run": run, "detached": record is not None, "form": form, **more})
 
     async def _discard(self, request: Request) -> Response:
