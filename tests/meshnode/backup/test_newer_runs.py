@@ -12,8 +12,8 @@ from meshnode.detached.lost_records import LostRecords
 from meshnode.errors import InvalidInput
 from meshnode.models.limits.run_budget import account_of_run
 from tests.meshnode.backup.backups import file_of, take
-from tests.meshnode.backup.test_ended_runs import holders_of, record_of, restore, submit
-from tests.meshnode.backup.test_ended_runs import server as server
+from tests.meshnode.backup.restores import holders_of, record_of, restore, submit
+from tests.meshnode.backup.restores import server as server
 from tests.meshnode.detached.conftest import lab as lab
 from tests.meshnode.detached.lab import EXAMPLES
 from tests.support.waiting import until

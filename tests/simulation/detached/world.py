@@ -54,7 +54,7 @@ class Node:
         self.me = world.members[name, "alive"]
         self.info = StoreInfo(self.disk.id)
         self.state = self
-        self.machine = SimpleNamespace(runs=RunRecords(), ledger=Ledger(), format=NEWEST)
+        self.machine = SimpleNamespace(runs=RunRecords(), ledger=Ledger(), format=NEWEST, index=0)
         self.handlers: dict[type, Any] = {}
         self.heard = dict.fromkeys(world.disks, world.loop.time())
         self.applied = 0
