@@ -22,7 +22,6 @@ from meshnode.server.node_protocol import ServedNode
 from meshnode.server.responses import to_json
 from meshnode.storage.remote import RemoteRuns
 from meshnode.storage.run_liveness import MESH_STATUS
-from meshnode.storage.run_owner import run_by
 from meshnode.storage.runs import LAST, MESH, NAME, Run, is_generated_id, user_in
 
 QUERY_TIMEOUT_S = 30.0
@@ -208,7 +207,7 @@ class MeshRuns:
         await self._mesh.state.barrier("linearizable")  # its submission may have just ended
         if (record := self._mesh.state.machine.runs.get(run_id)) is not None:
             return IdentifiedRun(run_id, "detached", record)
-        if run.state != "running" or run_by(run.summary) is not None:  # it will get its lost record back
+        if run.state != "running":  # it will get its lost record back
             return IdentifiedRun(run_id, "attached")
         return IdentifiedRun(run_id, "upload")
 
