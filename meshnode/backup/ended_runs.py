@@ -40,9 +40,9 @@ class EndedRuns:
     records: their records with the later outcomes, by id. kept: those whose copy in this store is newer than the
     backup's. elsewhere: those whose copies are on other hosts.
 
-    Of the unfinished runs that have no such outcome: paused: those that must not continue by
-    themselves, because they are newer than it, a user has stopped them or their result is lost. awaited: the hosts that
-    may know more, by run.
+    Of the unfinished runs that have no such outcome: paused: those that must not continue by themselves, because they
+    are newer than the backup, a user has stopped them or their result is lost. awaited: the hosts that may know more,
+    by run.
     """
 
     records: dict[str, RunRecord] = field(default_factory=dict)
