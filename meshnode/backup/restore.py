@@ -8,7 +8,6 @@ replaced last, so a restore that is interrupted can be repeated. Revocations, sp
 from __future__ import annotations
 
 import sqlite3
-import time
 from collections.abc import Iterator, Set
 from contextlib import ExitStack, closing
 from dataclasses import dataclass
@@ -36,12 +35,9 @@ from meshnode.models.limits.spend_database import SpendDatabase
 from meshnode.models.limits.spend_rollup import store_hourly, store_monthly
 from meshnode.state.wal import DirectoryLock
 from meshnode.state.wal.epochs import start_epoch
-from meshnode.storage.copies import PRUNED, RUN_EPOCH_GAP, fence_of
+from meshnode.storage.copies import PRUNED, fence_of, restored_epoch
 from meshnode.storage.runs import check_run_id
 from meshnode.storage.sql_copies import SqlCopies
-
-#: A run's new epoch is at least the seconds since this Unix time, to overtake an earlier restore of the same backup.
-RUN_EPOCH_ORIGIN_S = 1_750_000_000
 
 
 @dataclass(frozen=True)
@@ -185,13 +181,8 @@ def _merge_revocations(path: Path, revoked: bytes) -> None:
 
 
 def _next_epochs(contents: Contents, fences: dict[str, int]) -> dict[str, int]:
-    """Return a fencing epoch for each detached run that is beyond any in the replaced history."""
-    least = int(time.time()) - RUN_EPOCH_ORIGIN_S
     stored = {run_id: fence >> 32 for run_id, fence in fences.items() if fence != PRUNED}
-    return {
-        record.run_id: max(least, max(record.epoch, stored.get(record.run_id, 0)) + RUN_EPOCH_GAP)
-        for record in contents.machine.runs
-    }
+    return {one.run_id: restored_epoch(max(one.epoch, stored.get(one.run_id, 0))) for one in contents.machine.runs}
 
 
 def _fence(store: SqlCopies, epochs: dict[str, int], run_ids: Set[str]) -> None:
@@ -207,19 +198,14 @@ def _store_awaited(store: SqlCopies, run_id: str, awaited: AwaitedHosts) -> None
 
 
 def _take_over_runs(machine: Machine, stored: Set[str], copy: Copy, epochs: dict[str, int], ended: EndedRuns) -> None:
-    """Make the restored copy the only one of each stored run. The mesh adds a second one, and resumes the run."""
+    """Give each run its new epoch, and list only the restored copy of a stored one. The mesh adds a second copy."""
     records = []
     for saved in machine.runs:
-        record = ended.records.get(saved.run_id, saved)
+        record = replace(ended.records.get(saved.run_id, saved), epoch=epochs[saved.run_id], sequence=0)
         if record.run_id in ended.paused:
             record = replace(record, status="paused", reason="")
         if record.run_id in stored:
             status = "queued" if record.status in ACTIVE else record.status
-            epoch = epochs[record.run_id]
-            records.append(replace(record, copies=(copy,), owner=copy.node, status=status, epoch=epoch, sequence=0))
-        elif record.status == "deleted" or record.run_id in ended.elsewhere:
-            # The new epoch covers a copy from an earlier restore.
-            records.append(replace(record, epoch=epochs[record.run_id]))
-        else:
-            records.append(record)
+            record = replace(record, copies=(copy,), owner=copy.node, status=status)
+        records.append(record)
     machine.runs.restore(msgspec.msgpack.encode(records))

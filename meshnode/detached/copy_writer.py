@@ -64,7 +64,7 @@ class CopyWriter:
         self._lease_begins_at = self._lease_ends_at = self._write_began_at = -math.inf
         self._confirming = asyncio.Lock()
         self._mesh = mesh
-        self._placement = placement
+        self.placement = placement
         self._run_id, self._epoch = claimed.run_id, claimed.epoch
         self._own, *others = claimed.copies
         self._mirror = _Mirror(others[0], 0) if others else None
@@ -154,13 +154,13 @@ class CopyWriter:
         async with self._syncing:
             if self.is_handed_over:
                 return
-            if self._mirror and all(one.node_id != self._mirror.copy.node for one in self._placement.candidates()):
+            if self._mirror and all(one.node_id != self._mirror.copy.node for one in self.placement.candidates()):
                 await self.write(Delta(), FENCE_S)  # a run that is waiting would not notice the loss
             await self._sync_mirror()
             if (mirror := self._mirror) is not None:
-                await self._copy_to(await self._placement.second(self._own, mirror.copy, replacing=mirror.copy))
+                await self._copy_to(await self.placement.second(self._own, mirror.copy, replacing=mirror.copy))
             elif not (await self.store.identify()).is_server:
-                await self._copy_to(await self._placement.second(self._own))
+                await self._copy_to(await self.placement.second(self._own))
 
     async def hand_over(self, successor: Copy) -> None:
         """Give another node a complete copy, and make it the owner. The steadier of the present copies stays.
@@ -174,19 +174,14 @@ class CopyWriter:
                 await self._copy_to(successor, replaces_own=self._is_mirror_steadier())
             await self._pass_ownership(successor)
 
-    async def defer_to(self, copy: Copy) -> None:
-        """List only another node's copy, which is ahead of this one, and close this writer."""
-        await self._commit((copy,))
-        self.close()
-
     async def drop_absent_mirror(self) -> None:
         """Give up a mirror whose node is gone, without waiting for a write to it to time out."""
-        if self._mirror and all(one.node_id != self._mirror.copy.node for one in self._placement.candidates()):
+        if self._mirror and all(one.node_id != self._mirror.copy.node for one in self.placement.candidates()):
             await self._drop_mirror()
 
     async def give_away(self) -> None:
         """Copy an inactive run to other nodes. Once two of them have it, this node's copy is no longer listed."""
-        if self._mirror is not None and self._placement.is_leaving(self._mirror.copy.node):
+        if self._mirror is not None and self.placement.is_leaving(self._mirror.copy.node):
             await self._drop_mirror()
         await self.sync()
         await self._move_own(replacing=None)
@@ -206,12 +201,12 @@ class CopyWriter:
         self._failure = self._failure or f"this node no longer owns run {self._run_id}"
 
     def _is_mirror_steadier(self) -> bool:
-        rank_of = self._placement.rank_of
+        rank_of = self.placement.rank_of
         return self._mirror is not None and rank_of(self._mirror.copy) < rank_of(self._own)
 
     async def _move_own(self, replacing: Copy | None) -> None:
         if (kept := self._mirror) is not None:
-            third = await self._placement.second(kept.copy, self._own, replacing=replacing)
+            third = await self.placement.second(kept.copy, self._own, replacing=replacing)
             await self._copy_to(third, replaces_own=True)
             if self.is_handed_over:
                 await self._pass_ownership(kept.copy)
@@ -282,7 +277,7 @@ class CopyWriter:
             await write_copy(self._mesh, mirror.copy.node, message, timeout_s)
         except MeshError as error:
             log.info("lost a copy of a detached run", run=self._run_id, error=str(error))
-            self._placement.avoid(mirror.copy.node)
+            self.placement.avoid(mirror.copy.node)
             if mirror is self._mirror:
                 await self._drop_mirror()
             elif mirror is self._incoming:

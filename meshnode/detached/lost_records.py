@@ -1,25 +1,26 @@
 """Gives a record to a detached run that has lost it, so that the mesh copies, serves and deletes the run again.
 
 A restore drops the records that neither its backup nor its data directory has, and state formats below 5 dropped the
-oldest ones. The holder of the newest reachable copy rebuilds the record. That of an unfinished run says "failed", so
-that only a user continues it, because its budget is lost.
+oldest ones. The holder of the latest reachable copy rebuilds the record, as a restored one; `restored_runs` deals with
+a later copy that returns. An unfinished run counts as failed, so that only a user continues it, with a new budget.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
 
+from msgspec.structs import replace
+
 from consensus.machines.runs import AdoptRun, Copy, RunSpec, Status
 from meshnode.core.fan_out import alive_peers, request_all
-from meshnode.detached.inputs import RESULT
+from meshnode.detached.copy_states import READ_S, latest_after, read_state, read_states
 from meshnode.detached.local_store import LocalStore
-from meshnode.detached.messages import LiveProgress, PollOwner, ReadCopy
-from meshnode.detached.restored_runs import READ_S
-from meshnode.detached.stored_status import STATUS_PART, StoredStatus, load_status, part_in, status_in
+from meshnode.detached.messages import LiveProgress, PollOwner
+from meshnode.detached.stored_status import status_part
 from meshnode.mesh import Mesh
 from meshnode.runs.titles import shown_program
 from meshnode.state.wal.epochs import INDEX_GAP
-from meshnode.storage.copies import PRUNED, fence_of
+from meshnode.storage.copies import PRUNED, Delta, fence_of, restored_epoch
 from meshnode.storage.runs import MESH, NAME, Run
 
 
@@ -49,35 +50,19 @@ class LostRecords:
         owners = await request_all(self._mesh, alive_peers(self._mesh), PollOwner(run_id), timeout_s=READ_S)
         if any(owners.replies.values()):  # it is still storing the run's last work
             return False
-        stored = await load_status(self._store, run_id)
-        if await self._has_newer_copy(run, stored):
+        state = await read_state(self._mesh, own.node, run_id)
+        states = await read_states(self._mesh, alive_peers(self._mesh), run_id)
+        if latest_after(state, states, must_have_ended=False) is not None:
             return True
-        last = stored.progress or LiveProgress()
-        spec = stored.spec or _spec_of(run, last)
-        status = await self._status_of(run, stored)
-        await self._mesh.state.propose(AdoptRun(run_id, spec, own, status, fence >> 32, last.done, last.score))
+        last = state.progress
+        spec = state.status.spec
+        if spec is None:  # so nothing says that it had no budget
+            spec = _spec_of(run, last)
+            await self._store.write(run_id, fence, Delta(parts=[status_part(replace(state.status, has_budget=True))]))
+        status: Status = state.outcome or "failed"
+        epoch = restored_epoch(fence >> 32)
+        await self._mesh.state.propose(AdoptRun(run_id, spec, own, status, epoch, last.done, last.score))
         return True
-
-    async def _has_newer_copy(self, run: Run, stored: StoredStatus) -> bool:
-        nodes = alive_peers(self._mesh)
-        histories = await request_all(self._mesh, nodes, ReadCopy(run.run_id, "history"), timeout_s=READ_S)
-        read_status = ReadCopy(run.run_id, "parts", STATUS_PART - 1)
-        statuses = await request_all(self._mesh, histories.replies, read_status, timeout_s=READ_S)
-        return any(
-            _recency(histories.replies[node].run or run, status_in(page)) > _recency(run, stored)
-            for node, page in statuses.replies.items()
-        )
-
-    async def _status_of(self, run: Run, stored: StoredStatus) -> Status:
-        if run.state == "done" and part_in(await self._store.read(run.run_id, "parts", RESULT - 1), RESULT) is not None:
-            return "done"
-        if run.state != "failed" and stored.spec is None:  # nothing says whether it had a budget
-            return "cancelled"
-        return "failed"
-
-
-def _recency(run: Run, status: StoredStatus) -> tuple[int, bool, int]:
-    return status.epoch, run.state != "running", 0 if status.progress is None else status.progress.done
 
 
 def _spec_of(run: Run, last: LiveProgress) -> RunSpec:

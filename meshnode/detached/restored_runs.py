@@ -1,6 +1,7 @@
 """Gives a restored run the outcome or the responses that it got after the backup, so that its work is not repeated.
 
-A restore lists only the backup's copy of each run. Other nodes keep their later copies until the run has two again.
+The record of a restored run may list outdated copies. Each claim therefore compares all reachable copies first, and a
+node keeps a copy that is not listed until it has compared that with a listed one.
 
 The restore also stores which nodes had the other copies (`AwaitedHosts`). Until they respond, an unfinished run is
 paused and gets no second copy, because either would replace their result. A user who resumes it ends that wait.
@@ -9,38 +10,32 @@ paused and gets no second copy, because either would replace their result. A use
 from __future__ import annotations
 
 import asyncio
-from typing import Literal, NamedTuple
 
 from msgspec.structs import replace
 
-from consensus.machines.runs import UNFINISHED, ControlRun, Copy, ReportRun, RunRecord
-from meshnode.core.fan_out import Responses, alive_peers, request_all
+from consensus.machines.runs import ACTIVE, UNFINISHED, ClaimRun, ControlRun, Copy, ReportRun, RunRecord, SetCopies
+from meshnode.core.fan_out import alive_peers, request_all
 from meshnode.core.logs import get_logger
+from meshnode.detached.copy_states import READ_S, CopyState, latest_after, read_state, read_states
 from meshnode.detached.copy_writer import CopyWriter
-from meshnode.detached.inputs import RESULT
-from meshnode.detached.local_store import LocalStore
-from meshnode.detached.messages import IdentifyStore, LiveProgress, ReadCopy
+from meshnode.detached.messages import IdentifyStore, ReadCopy, WriteCopy
 from meshnode.detached.pauses import AWAITING_HOSTS, is_awaiting_hosts
 from meshnode.detached.status import node_name
-from meshnode.detached.stored_status import STATUS_PART, AwaitedHosts, load_status, part_in, status_in, status_part
+from meshnode.detached.stored_status import AwaitedHosts, status_part
 from meshnode.errors import MeshError, MeshTimeout, Unreachable
 from meshnode.mesh import Mesh
 from meshnode.recovery import Reason
-from meshnode.storage.copies import RUN_EPOCH_GAP, Delta
+from meshnode.storage.copies import RUN_EPOCH_GAP, Delta, fence_of
 
 log = get_logger("meshnode.detached")
 
-READ_S = 10.0
 REJOIN_S = 10.0  # how long a restored node may take to find the hosts that are up
 FAILED_LATER = "it failed after the backup from which the mesh was restored"
 
 
-class _LaterCopy(NamedTuple):
-    """A peer's copy of a run that has ended since the backup."""
-
-    copy: Copy
-    state: Literal["done", "failed"]
-    progress: LiveProgress
+def was_restored(record: RunRecord) -> bool:
+    """Return whether a record has been through a restore, or was rebuilt from a copy."""
+    return record.epoch >= RUN_EPOCH_GAP
 
 
 async def defer_to_other_hosts(mesh: Mesh, record: RunRecord, writer: CopyWriter) -> bool:
@@ -48,29 +43,54 @@ async def defer_to_other_hosts(mesh: Mesh, record: RunRecord, writer: CopyWriter
 
     Return False if its owner may continue and copy it.
     """
-    if record.status == "cancelled" or not _may_be_behind(record):
+    if not _may_be_behind(record):
         return False
-    awaited = (await load_status(writer.store, record.run_id)).awaited
+    own = await read_state(mesh, mesh.me.node_id, record.run_id)
+    awaited = own.status.awaited
     is_running = record.status == "running"
     if awaited is None or record.status not in UNFINISHED or (is_running and awaited.has_paused):
         awaited = AwaitedHosts([])
     await _wait_until_alive(mesh, awaited)
-    histories = await request_all(mesh, _peers(mesh), ReadCopy(record.run_id, "history"), timeout_s=READ_S)
-    if (later := await _find_later_copy(mesh, record.run_id, writer.store, histories)) is not None:
-        if awaited.has_paused:  # in case that host stops again before the run is resumed
-            await _save_awaited(record, writer, replace(awaited, has_paused=False))
-        await _adopt(mesh, record, writer, later)
+    states = await read_states(mesh, _peers(mesh), record.run_id)
+    later = latest_after(own, states, must_have_ended=_continues_from_backup(record))
+    if later is None and own.outcome == "done" and record.status in UNFINISHED and not record.retry_failed:
+        later = own  # it finished while the restored node was down
+    if later is not None:
+        await _defer_to(mesh, record, own, later)
         return True
-    without_copy = [peer for peer, error in histories.errors.items() if error.reason == Reason.NO_COPY]
-    if missing := awaited.missing([*histories.replies, *without_copy, mesh.me.node_id]):
+    for peer, error in states.errors.items():
+        if isinstance(error, MeshTimeout | Unreachable):  # a new copy might overwrite a later one there
+            writer.placement.avoid(peer)
+    without_copy = [peer for peer, error in states.errors.items() if error.reason == Reason.NO_COPY]
+    if missing := awaited.missing([*states.replies, *without_copy, own.node]):
         if is_running:
             reason = AWAITING_HOSTS + ", ".join(node_name(mesh, node) for node in missing)
             await mesh.state.propose(ReportRun(record.run_id, record.epoch, "paused", reason))
-            await _save_awaited(record, writer, replace(awaited, has_paused=True))
+            status = replace(own.status, awaited=replace(awaited, has_paused=True))
+            await writer.write(Delta(parts=[status_part(status)]))
         return True
     if is_awaiting_hosts(record):
         await _resume(mesh, record)
         return True
+    return False
+
+
+async def release_unlisted_copy(mesh: Mesh, record: RunRecord) -> bool:
+    """Return whether this node may discard its copy of a run that lists two others. Raises MeshError.
+
+    If its copy supersedes them, it lists only one. That node then claims the run to repair it, and defers to this copy.
+    """
+    if not _may_be_behind(record):
+        return True
+    own = await read_state(mesh, mesh.me.node_id, record.run_id)
+    alive = alive_peers(mesh)
+    listed = await read_states(mesh, [copy.node for copy in record.copies if copy.node in alive], record.run_id)
+    must_have_ended = _continues_from_backup(record)
+    if not all(own.supersedes(one, must_have_ended=must_have_ended) for one in listed.replies.values()):
+        return True
+    if listed.replies and record.status not in ACTIVE:
+        reachable = next(copy for copy in record.copies if copy.node in listed.replies)
+        await mesh.state.propose(SetCopies(record.run_id, record.epoch, record.sequence + 1, (reachable,)))
     return False
 
 
@@ -83,63 +103,38 @@ async def _wait_until_alive(mesh: Mesh, awaited: AwaitedHosts) -> None:
         await asyncio.sleep(0.1)
 
 
-async def _save_awaited(record: RunRecord, writer: CopyWriter, awaited: AwaitedHosts) -> None:
-    status = await load_status(writer.store, record.run_id)
-    await writer.write(Delta(parts=[status_part(replace(status, awaited=awaited))]))
-
-
 async def _resume(mesh: Mesh, record: RunRecord) -> None:
     await mesh.state.barrier("linearizable")
     if mesh.state.machine.runs.get(record.run_id) == record:  # no user has paused it meanwhile
         await mesh.state.propose(ControlRun(record.run_id, "resume"))
 
 
-async def _adopt(mesh: Mesh, record: RunRecord, writer: CopyWriter, later: _LaterCopy) -> None:
-    """Replace a claimed run's copy with one that has ended since the backup."""
-    if is_awaiting_hosts(record) or (later.state == "done" and record.status in ("paused", "failed")):
+async def _defer_to(mesh: Mesh, record: RunRecord, own: CopyState, later: CopyState) -> None:
+    """List only the latest copy of a claimed run, and give the record its outcome."""
+    run_id = record.run_id
+    store = (await mesh.request(later.node, IdentifyStore(), timeout_s=READ_S)).id
+    if own.status.has_budget and not later.status.has_budget:
+        marked = Delta(parts=[status_part(replace(later.status, has_budget=True))])
+        await mesh.request(later.node, WriteCopy(run_id, store, fence_of(record.epoch), marked), timeout_s=READ_S)
+    if is_awaiting_hosts(record) or (later.outcome == "done" and record.status in ("paused", "failed")):
         await _resume(mesh, record)  # only a running run can be reported as ended
-        return
-    await writer.defer_to(later.copy)
-    reason = FAILED_LATER if later.state == "failed" else ""
+        claimed = await mesh.state.propose(ClaimRun(run_id, record.epoch, record.copies[0]))
+        assert isinstance(claimed, RunRecord)
+        record = claimed
+    await mesh.state.propose(SetCopies(run_id, record.epoch, record.sequence + 1, (Copy(store, later.node),)))
+    reason = FAILED_LATER if later.outcome == "failed" else ""
     progress = later.progress
-    await mesh.state.propose(ReportRun(record.run_id, record.epoch, later.state, reason, progress.done, progress.score))
-
-
-async def _find_later_copy(
-    mesh: Mesh, run_id: str, store: LocalStore, histories: Responses[Delta]
-) -> _LaterCopy | None:
-    """Return the latest copy on a peer that is done or has failed, if it supersedes the one in this store."""
-
-    async def read_part(peer: str, number: int) -> Delta:
-        return await mesh.request(peer, ReadCopy(run_id, "parts", number - 1), timeout_s=READ_S)
-
-    own_state = (await store.call(lambda copies: copies.load_run(run_id))).state
-    least_epoch = (await load_status(store, run_id)).epoch
-    if own_state in ("done", "failed"):
-        least_epoch += 1
-    found = None
-    for peer, history in histories.replies.items():
-        state = None if history.run is None else history.run.state
-        if state == "done":
-            has_ended = part_in(await read_part(peer, RESULT), RESULT) is not None
-        else:
-            has_ended = state == "failed" and own_state != "done"  # nothing but a result supersedes a result
-        if not has_ended:
-            continue
-        status = status_in(await read_part(peer, STATUS_PART))
-        if status.epoch >= least_epoch:
-            least_epoch = status.epoch + 1
-            copy = Copy((await mesh.request(peer, IdentifyStore(), timeout_s=READ_S)).id, peer)
-            found = _LaterCopy(copy, "done" if state == "done" else "failed", status.progress or LiveProgress())
-    return found
+    report = ReportRun(run_id, record.epoch, later.outcome or "paused", reason, progress.done, progress.score)
+    await mesh.state.propose(report)
 
 
 async def collect_later_responses(mesh: Mesh, record: RunRecord, writer: CopyWriter) -> None:
     """Add the rows that other nodes have of a claimed job, if a restore may have left it behind them."""
     can_continue = writer.kind.rows_outlive_epochs and record.status not in ("done", "cancelled")
-    if not (can_continue and _may_be_behind(record)):
+    if not (can_continue and was_restored(record)):
         return
-    first_pages = await request_all(mesh, _peers(mesh), ReadCopy(record.run_id, "rows"), timeout_s=READ_S)
+    unlisted = set(_peers(mesh)) - {copy.node for copy in record.copies}
+    first_pages = await request_all(mesh, unlisted, ReadCopy(record.run_id, "rows"), timeout_s=READ_S)
     for error in first_pages.errors.values():
         if isinstance(error, MeshTimeout | Unreachable):  # other errors mean that the peer has no copy
             _warn(record, error)
@@ -160,7 +155,11 @@ async def collect_later_responses(mesh: Mesh, record: RunRecord, writer: CopyWri
 
 
 def _may_be_behind(record: RunRecord) -> bool:
-    return record.epoch >= RUN_EPOCH_GAP and len(record.copies) == 1
+    return was_restored(record) and record.status != "cancelled"
+
+
+def _continues_from_backup(record: RunRecord) -> bool:
+    return record.status in ACTIVE or is_awaiting_hosts(record)
 
 
 def _peers(mesh: Mesh) -> list[str]:

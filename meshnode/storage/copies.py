@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from typing import Literal, TypeAlias
 
 import msgspec
@@ -14,6 +15,8 @@ Section: TypeAlias = Literal["parts", "rows", "history"]
 PRUNED = 2**63 - 1  # the fence of a deleted copy, which rejects every write
 #: A restore adds this to each run's fencing epoch, to overtake the owners that it has had since the backup.
 RUN_EPOCH_GAP = 1000
+#: The new epoch is at least the seconds since this Unix time, to overtake an earlier restore of the same backup.
+RUN_EPOCH_ORIGIN_S = 1_750_000_000
 
 
 class Part(msgspec.Struct, array_like=True, frozen=True):
@@ -61,3 +64,8 @@ class StoreInfo(msgspec.Struct, array_like=True, frozen=True):
 def fence_of(epoch: int, sequence: int = 0) -> int:
     """Return a fencing token. A store rejects writes with a lower token than the highest it has seen."""
     return epoch << 32 | sequence
+
+
+def restored_epoch(latest_known: int) -> int:
+    """Return a fencing epoch for a restored run that is beyond any in the replaced history."""
+    return max(int(time.time()) - RUN_EPOCH_ORIGIN_S, latest_known + RUN_EPOCH_GAP)

@@ -1,17 +1,9 @@
 """A restore keeps the detached runs that began after the backup."""
 
-import asyncio
-import io
-
 import pytest
 
-from consensus.machines.runs import Copy
-from meshnode.backup.restore import restore_backup, verify_backup
-from meshnode.core.fan_out import alive_peers
-from meshnode.detached.lost_records import LostRecords
-from meshnode.errors import InvalidInput
 from meshnode.models.limits.run_budget import account_of_run
-from tests.meshnode.backup.backups import file_of, take
+from tests.meshnode.backup.backups import take
 from tests.meshnode.backup.restores import holders_of, record_of, restore, submit
 from tests.meshnode.backup.restores import server as server
 from tests.meshnode.detached.conftest import lab as lab
@@ -104,51 +96,19 @@ async def test_a_run_whose_only_copy_is_lost_does_not_make_backups_incomplete(la
     assert (record_of(node, run), (await take(node))[-1].warnings) == (None, [])
 
 
-async def restore_on_new_disk(lab, backup):
-    file = io.BytesIO(file_of(*backup))
-    url = f"sqlite:///{lab.folder}/new.db"
-    await asyncio.to_thread(restore_backup, file, verify_backup(file), lab.folder / "new", url)
-    return await lab.start("new", data_dir=lab.folder / "new")
-
-
-async def test_a_run_that_the_restored_disk_does_not_know_is_stopped_and_needs_a_budget_again(lab, server):
-    backup = await take(server)
-    run = await server.detached.evaluate("echo", EXAMPLES, budget_usd=2)
-    await until(lambda: lab.count("a") == 20, "the first rows")
-    spec = record_of(server, run).spec
-    node = await restore_on_new_disk(lab, backup)
-    await until(lambda: record_of(node, run), "its record")
-    handle = await node.detached.get(run.id)
-    assert (handle.status, record_of(node, run).spec, lab.count("a")) == ("failed", spec, 20)
-    assert "lost its record" in (await handle.progress()).reason
-
-    lab.gate.set()
-    with pytest.raises(InvalidInput, match="--budget-usd"):
-        await handle.resume()
-    await handle.resume(budget_usd=2)
-    assert (await handle.wait()).score == 75.0
-    assert {lab.calls[row] for row in range(20)} == {1}
-
-
-async def test_the_newest_copy_of_such_a_run_decides(lab, server):
-    backup = await take(server)
+async def test_a_run_that_has_ended_on_other_hosts_while_the_restored_node_was_down_is_done(lab, server):
     await lab.start("b", data_dir=lab.folder / "b")
+    backup = await take(server)
     run = await submit(server)
-    await until(lambda: lab.count("b") == 20, "the first rows in both copies")
-    await lab.nodes.running.pop("b").stop()
+    await until(lambda: len(record_of(server, run).copies) == 2, "both copies")
+    third = await lab.start("c", data_dir=lab.folder / "c")
+    await until(lambda: third.node_id in third.status()["voters"], "the third vote")
+    await third.mesh.state.barrier("linearizable")
+    await third.stop()
     lab.gate.set()
     result = await run.wait()
-    await lab.nodes.running.pop("a").stop()
-    # The hosts meet again only in the new epoch, so nothing has repaired the stale copy.
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(LostRecords, "may_exist", False)
-        node = await restore_on_new_disk(lab, backup)
-        stale = await lab.start("b", data_dir=lab.folder / "b")
-        await until(lambda: record_of(stale, run) is None, "the new epoch")
-        current = await lab.start("a", data_dir=lab.folder / "a")
-        await until(lambda: record_of(current, run) is None and len(alive_peers(stale.mesh)) == 3, "all hosts")
-    lost = LostRecords(stale.mesh, stale.detached.store, lambda: stale.mesh_id)
-    own = Copy((await stale.detached.store.identify()).id, stale.node_id)
-    await lost.adopt(run.id, (await stale.detached.store.fences())[run.id], own)  # the stale host tries first
-    await until(lambda: (record := record_of(node, run)) and len(record.copies) == 2, "its record and a second copy")
-    assert await (await node.detached.get(run.id)).wait() == result
+    calls = lab.calls.copy()
+
+    node, _ = await restore(lab, backup, "c")
+    await until(lambda: record_of(node, run).status == "done", "the result")
+    assert (await (await node.detached.get(run.id)).wait(), lab.calls) == (result, calls)

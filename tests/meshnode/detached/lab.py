@@ -23,7 +23,7 @@ SLOTS = 24
 
 
 class Lab:
-    """Nodes whose program blocks from example 20 on, until the gate opens."""
+    """Nodes whose program blocks from the example `gated_from` on, until the gate opens."""
 
     current: Lab  # for the program, whose own attributes would be copied
 
@@ -31,6 +31,7 @@ class Lab:
         self.nodes, self.folder = nodes, folder
         Lab.current = self
         self.gate = threading.Event()
+        self.gated_from = 20
         self.calls: Counter[int] = Counter()
         self.errors: dict[int, Exception] = {}
         self.app = meshnode.App()
@@ -38,7 +39,7 @@ class Lab:
 
     async def answer(self, example: Any) -> dict[str, str]:
         self.calls[example["n"]] += 1
-        while example["n"] >= 20 and not self.gate.is_set():  # noqa: ASYNC110 - set from another loop
+        while example["n"] >= self.gated_from and not self.gate.is_set():  # noqa: ASYNC110 - set from another loop
             await asyncio.sleep(0.05)
         if example["n"] in self.errors:
             raise self.errors[example["n"]]

@@ -1,0 +1,76 @@
+"""Compares the copies of a detached run, where a restore has left it unknown which one is the latest."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable
+from dataclasses import dataclass
+from typing import Literal
+
+from meshnode.core.fan_out import Responses
+from meshnode.detached.inputs import RESULT
+from meshnode.detached.messages import LiveProgress, ReadCopy
+from meshnode.detached.stored_status import STATUS_PART, StoredStatus, part_in, status_in
+from meshnode.errors import MeshError
+from meshnode.mesh import Mesh
+
+READ_S = 10.0
+
+
+@dataclass(frozen=True)
+class CopyState:
+    """How far a node's copy has got. outcome: None unless the run has ended there."""
+
+    node: str
+    outcome: Literal["done", "failed"] | None
+    status: StoredStatus
+
+    @property
+    def progress(self) -> LiveProgress:
+        """The progress that was last stored."""
+        return self.status.progress or LiveProgress()
+
+    def supersedes(self, other: CopyState, *, must_have_ended: bool) -> bool:
+        """Return whether this copy should replace another. Nothing but a result supersedes a result."""
+        if other.outcome == "done" and self.outcome != "done":
+            return False
+        if must_have_ended and self.outcome is None:
+            return False
+        return _recency(self) > _recency(other)
+
+
+def latest_after(own: CopyState, states: Responses[CopyState], *, must_have_ended: bool) -> CopyState | None:
+    """Return the latest of the copies that supersede `own`, if there is any."""
+    later = [one for one in states.replies.values() if one.supersedes(own, must_have_ended=must_have_ended)]
+    return max(later, key=_recency, default=None)
+
+
+async def read_state(mesh: Mesh, node: str, run_id: str) -> CopyState:
+    """Read the state of one node's copy. Raises MeshError."""
+    run = (await mesh.request(node, ReadCopy(run_id, "history"), timeout_s=READ_S)).run
+    status = status_in(await mesh.request(node, ReadCopy(run_id, "parts", STATUS_PART - 1), timeout_s=READ_S))
+    if run is not None and run.state == "failed":
+        return CopyState(node, "failed", status)
+    if run is not None and run.state == "done":
+        page = await mesh.request(node, ReadCopy(run_id, "parts", RESULT - 1), timeout_s=READ_S)
+        if part_in(page, RESULT) is not None:  # its owner may have stopped before it had stored that
+            return CopyState(node, "done", status)
+    return CopyState(node, None, status)
+
+
+async def read_states(mesh: Mesh, nodes: Iterable[str], run_id: str) -> Responses[CopyState]:
+    """Read the states of several nodes' copies concurrently."""
+    states: Responses[CopyState] = Responses({}, {})
+
+    async def read(node: str) -> None:
+        try:
+            states.replies[node] = await read_state(mesh, node, run_id)
+        except MeshError as error:
+            states.errors[node] = error
+
+    await asyncio.gather(*map(read, nodes))
+    return states
+
+
+def _recency(state: CopyState) -> tuple[int, bool, int]:
+    return state.status.epoch, state.outcome is not None, state.progress.done
