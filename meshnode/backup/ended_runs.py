@@ -17,10 +17,10 @@ from meshnode.backup.later_states import LaterStates
 from meshnode.detached.inputs import RESULT
 from meshnode.detached.messages import LiveProgress
 from meshnode.detached.restored_runs import FAILED_LATER
-from meshnode.detached.stored_status import STATUS_PART, AwaitedHosts, part_in, status_in
+from meshnode.detached.stored_status import AwaitedHosts, part_in, status_in
 from meshnode.errors import InvalidInput, StorageError
 from meshnode.recovery import Reason
-from meshnode.storage.copies import Section
+from meshnode.storage.copies import STATUS_PART, Section
 from meshnode.storage.runs import Run
 from meshnode.storage.sql_copies import SqlCopies
 
@@ -90,7 +90,7 @@ def find_ended_runs(
                 ended.kept.add(run_id)
             if not record.reason:
                 ended.paused.add(run_id)
-        awaited = _stored_awaited(store, run_id) or _other_hosts(newest or record, own, states)
+        awaited = _stored_awaited(store, run_id) or _other_hosts(newest or record, own)
         if awaited is not None:
             ended.awaited[run_id] = awaited
         if newest is not None and (_is_stopped_by_user(newest) or (newest.status == "done" and awaited is None)):
@@ -105,11 +105,10 @@ def _is_stopped_by_user(record: RunRecord) -> bool:
     return record.status in ("cancelled", "deleted") or (record.status == "paused" and not record.reason)
 
 
-def _other_hosts(record: RunRecord, own: Copy, states: LaterStates) -> AwaitedHosts | None:
-    """Return the hosts of a run's other copies. One of them may be the lost host that a new directory replaces."""
+def _other_hosts(record: RunRecord, own: Copy) -> AwaitedHosts | None:
+    """Return the hosts of a run's other copies. Nothing says which of them, if any, a new directory replaces."""
     nodes = [copy.node for copy in record.copies if copy.node != own.node and copy.store != own.store]
-    max_silent = 1 if states.is_new and len(nodes) == len(record.copies) else 0
-    return AwaitedHosts(nodes, max_silent) if len(nodes) > max_silent else None
+    return AwaitedHosts(nodes) if nodes else None
 
 
 def _stored_awaited(store: SqlCopies, run_id: str) -> AwaitedHosts | None:

@@ -25,13 +25,11 @@ from meshnode.state.wal.epochs import RAFT, state_directories
 class LaterStates:
     """A data directory's states since a backup, newest first.
 
-    is_complete: they include the current one, undamaged. is_new: the directory has no state of any age, so it may
-    replace a lost one.
+    is_complete: they include the current one, undamaged.
     """
 
     machines: Sequence[Machine]
     is_complete: bool
-    is_new: bool
 
     def record_of(self, run_id: str) -> RunRecord | None:
         """Return the newest record of a run, if there is any."""
@@ -48,17 +46,16 @@ class KeyChanges:
 
 def read_later_states(data_dir: Path, mesh_id: str, node_id: str, backup_index: int) -> LaterStates:
     """Read as much of a stopped node's states as is intact, since damage may be the reason for the restore."""
-    directories = state_directories(data_dir, mesh_id)
     machines: list[Machine] = []
     is_complete = False
-    for directory in directories:
+    for directory in state_directories(data_dir, mesh_id):
         with suppress(MeshError, OSError):
             machine, is_intact = salvage_machine(directory, mesh_id, node_id)
             if machine.index >= backup_index:
                 machines.append(machine)
                 is_complete |= is_intact and directory.name == RAFT
     machines.sort(key=lambda machine: machine.index, reverse=True)
-    return LaterStates(machines, is_complete, is_new=not directories)
+    return LaterStates(machines, is_complete)
 
 
 def keep_revocations(machine: Machine, later: LaterStates, created: float) -> KeyChanges:

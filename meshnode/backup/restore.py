@@ -28,14 +28,14 @@ from meshnode.core.decode_errors import UNDECODABLE
 from meshnode.core.host.atomic_files import write_atomic
 from meshnode.core.host.directory_lock import refuse_if_in_use
 from meshnode.core.node_identity import PEERS_FILE, REVOKED_FILE, load_identity, load_mesh_id, verify
-from meshnode.detached.stored_status import STATUS_PART, AwaitedHosts, part_in, status_in, status_part
+from meshnode.detached.stored_status import AwaitedHosts, part_in, status_in, status_part
 from meshnode.errors import ConfigError, InvalidInput, StorageError
 from meshnode.evaluation.request_rows import KIND as JOB
 from meshnode.models.limits.spend_database import SpendDatabase
 from meshnode.models.limits.spend_rollup import store_hourly, store_monthly
 from meshnode.state.wal import DirectoryLock
 from meshnode.state.wal.epochs import start_epoch
-from meshnode.storage.copies import PRUNED, fence_of, restored_epoch
+from meshnode.storage.copies import PRUNED, STATUS_PART, fence_of, restored_epoch
 from meshnode.storage.runs import check_run_id
 from meshnode.storage.sql_copies import SqlCopies
 

@@ -10,9 +10,10 @@ from typing import Literal
 from meshnode.core.fan_out import Responses
 from meshnode.detached.inputs import RESULT
 from meshnode.detached.messages import LiveProgress, ReadCopy
-from meshnode.detached.stored_status import STATUS_PART, StoredStatus, part_in, status_in
+from meshnode.detached.stored_status import StoredStatus, part_in, status_in
 from meshnode.errors import MeshError
 from meshnode.mesh import Mesh
+from meshnode.storage.copies import STATUS_PART
 
 READ_S = 10.0
 
@@ -30,19 +31,14 @@ class CopyState:
         """The progress that was last stored."""
         return self.status.progress or LiveProgress()
 
-    def supersedes(self, other: CopyState, *, must_have_ended: bool) -> bool:
-        """Return whether this copy should replace another. Nothing but a result supersedes a result."""
-        if other.outcome == "done" and self.outcome != "done":
-            return False
-        if must_have_ended and self.outcome is None:
-            return False
-        return _recency(self) > _recency(other)
+    @property
+    def recency(self) -> tuple[int, bool, int]:
+        """A key that is greater for a later copy."""
+        return self.status.epoch, self.outcome is not None, self.progress.done
 
-
-def latest_after(own: CopyState, states: Responses[CopyState], *, must_have_ended: bool) -> CopyState | None:
-    """Return the latest of the copies that supersede `own`, if there is any."""
-    later = [one for one in states.replies.values() if one.supersedes(own, must_have_ended=must_have_ended)]
-    return max(later, key=_recency, default=None)
+    def supersedes(self, other: CopyState) -> bool:
+        """Return whether this copy is later than another. Nothing but a result supersedes a result."""
+        return self.recency > other.recency and (self.outcome == "done" or other.outcome != "done")
 
 
 async def read_state(mesh: Mesh, node: str, run_id: str) -> CopyState:
@@ -70,7 +66,3 @@ async def read_states(mesh: Mesh, nodes: Iterable[str], run_id: str) -> Response
 
     await asyncio.gather(*map(read, nodes))
     return states
-
-
-def _recency(state: CopyState) -> tuple[int, bool, int]:
-    return state.status.epoch, state.outcome is not None, state.progress.done

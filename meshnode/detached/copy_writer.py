@@ -2,7 +2,8 @@
 
 A write returns once every listed copy has it. A mirror that fails is removed from the record first, which a stale owner
 cannot do. A new copy receives live writes while earlier data is backfilled, and is listed once it has everything. The
-copy that it replaces stays listed until then.
+copy that it replaces stays listed until then. It gets the run's status last, so that after a restore a partial copy
+does not pass for the latest one.
 
 Without a leader no mirror can be removed, so writes cannot complete. A job's writer then waits instead of failing,
 because a script loses its work when it is stopped. It calls `confirm` before it spends.
@@ -27,7 +28,7 @@ from meshnode.detached.run_traits import RunTraits
 from meshnode.detached.transfer import write_copy
 from meshnode.errors import InvalidInput, MeshError, NoLeader, OutcomeUnknown, StorageError
 from meshnode.mesh import Mesh
-from meshnode.storage.copies import Delta, Section, fence_of
+from meshnode.storage.copies import STATUS_PART, Delta, Section, fence_of
 
 log = get_logger("meshnode.detached")
 
@@ -236,11 +237,13 @@ class CopyWriter:
             async with self._writing:
                 history = await self.store.read(self._run_id, "history")
                 self._sequence += 1
-                incoming = self._incoming = _Mirror(copy, self._sequence, is_synced=True)
+                incoming = self._incoming = _Mirror(copy, self._sequence)
                 await self._send(incoming, replace(history, creates=True))
             await self._backfill(incoming, "parts")
             await self._backfill(incoming, "rows")
             async with self._writing:
+                incoming.is_synced = True
+                await self._send(incoming, await self.store.read(self._run_id, "parts", STATUS_PART - 1))
                 if self._incoming is not incoming:
                     return
                 if replaces_own and self._mirror is not None:
@@ -272,6 +275,8 @@ class CopyWriter:
         self.check()
         if mirror is None or not self._is_in_use(mirror):
             return
+        if mirror is self._incoming and not mirror.is_synced:
+            delta = replace(delta, parts=[one for one in delta.parts if one.number != STATUS_PART])
         message = WriteCopy(self._run_id, mirror.copy.store, fence_of(self._epoch, mirror.sequence), delta)
         try:
             await write_copy(self._mesh, mirror.copy.node, message, timeout_s)

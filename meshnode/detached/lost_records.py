@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from consensus.machines.runs import AdoptRun, Copy, RunSpec, Status
 from meshnode.core.fan_out import alive_peers, request_all
-from meshnode.detached.copy_states import READ_S, latest_after, read_state, read_states
+from meshnode.detached.copy_states import READ_S, read_state, read_states
 from meshnode.detached.local_store import LocalStore
 from meshnode.detached.messages import LiveProgress, PollOwner
 from meshnode.detached.stored_status import status_part
@@ -51,8 +51,11 @@ class LostRecords:
         if any(owners.replies.values()):  # it is still storing the run's last work
             return False
         state = await read_state(self._mesh, own.node, run_id)
+        is_mirror = fence > fence_of(fence >> 32)
+        if is_mirror and state.outcome is None and not state.status.epoch:  # a partial copy, which may lack inputs
+            return True
         states = await read_states(self._mesh, alive_peers(self._mesh), run_id)
-        if latest_after(state, states, must_have_ended=False) is not None:
+        if any(one.supersedes(state) for one in states.replies.values()):
             return True
         last = state.progress
         spec = state.status.spec

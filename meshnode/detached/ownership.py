@@ -145,6 +145,7 @@ class RunOwnership:
         self._owned: dict[str, _Owned] = {}
         self.notified: dict[str, str] = {}
         self._queued: dict[str, tuple[RunRecord, float]] = {}  # until when these records need no standby
+        self._asked: dict[str, set[str]] = {}  # by restored run: the members that were last asked for a later copy
         self._is_open, self._opened_at = False, 0.0
         self._is_closed = False
         mesh.serve(IdentifyStore, lambda _message, _caller: store.describe())
@@ -312,7 +313,8 @@ class RunOwnership:
     async def _own(self, seen: RunRecord, amend: Amend | None = None) -> None:
         """Claim a run, execute it if it is active, and make sure that it has two copies."""
         awaited = (await load_status(self._store, seen.run_id)).awaited  # also, do not claim with a broken store
-        if seen.status == "paused" and awaited is not None and awaited.missing(alive_peers(self._mesh)):
+        alive = set(alive_peers(self._mesh))
+        if seen.status == "paused" and awaited and awaited.missing(alive) and self._asked.get(seen.run_id) == alive:
             return
         own = Copy((await self._store.identify()).id, self._mesh.me.node_id)
         record = await self._mesh.state.propose(ClaimRun(seen.run_id, seen.epoch, own))
@@ -328,6 +330,7 @@ class RunOwnership:
         must_back_off = False
         try:
             if await defer_to_other_hosts(self._mesh, record, writer):
+                self._asked[record.run_id] = alive
                 log.info("a restored run has or may have ended since the backup", run=record.run_id)
             elif is_running:
                 log.info("coordinating a run", run=record.run_id, epoch=record.epoch)

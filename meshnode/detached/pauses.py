@@ -62,7 +62,7 @@ _ADVICE: Mapping[str, str] = {
     PauseCause.UNMETERED_REQUEST: "submit it again with --reuse {run} and the option that the reason names",
     PauseCause.LIMIT: "after raising that limit, continue with `meshnode runs resume {run}`",
     PauseCause.INTERRUPTIONS: "after fixing that, continue with `meshnode runs resume {run}`",
-    PauseCause.RESTORE: "start that host, or repeat the run from the backup with `meshnode runs resume {run}`",
+    PauseCause.RESTORE: "start that host, or continue without it with `meshnode runs resume {run}`",
     PauseCause.UNKNOWN: "continue with `meshnode runs resume {run}`; if its budget is used up, raise --budget-usd",
 }
 

@@ -1,4 +1,4 @@
-"""Gives a restored run the outcome or the responses that it got after the backup, so that its work is not repeated.
+"""Gives a restored run the work that it has done since the backup, so that this is not repeated.
 
 The record of a restored run may list outdated copies. Each claim therefore compares all reachable copies first, and a
 node keeps a copy that is not listed until it has compared that with a listed one.
@@ -14,14 +14,14 @@ import asyncio
 from msgspec.structs import replace
 
 from consensus.machines.runs import ACTIVE, UNFINISHED, ClaimRun, ControlRun, Copy, ReportRun, RunRecord, SetCopies
-from meshnode.core.fan_out import alive_peers, request_all
+from meshnode.core.fan_out import alive_peers
 from meshnode.core.logs import get_logger
-from meshnode.detached.copy_states import READ_S, CopyState, latest_after, read_state, read_states
+from meshnode.detached.copy_states import READ_S, CopyState, read_state, read_states
 from meshnode.detached.copy_writer import CopyWriter
 from meshnode.detached.messages import IdentifyStore, ReadCopy, WriteCopy
 from meshnode.detached.pauses import AWAITING_HOSTS, is_awaiting_hosts
 from meshnode.detached.status import node_name
-from meshnode.detached.stored_status import AwaitedHosts, status_part
+from meshnode.detached.stored_status import AwaitedHosts, part_in, status_part
 from meshnode.errors import MeshError, MeshTimeout, Unreachable
 from meshnode.mesh import Mesh
 from meshnode.recovery import Reason
@@ -39,7 +39,7 @@ def was_restored(record: RunRecord) -> bool:
 
 
 async def defer_to_other_hosts(mesh: Mesh, record: RunRecord, writer: CopyWriter) -> bool:
-    """Give a claimed run the outcome that it got after the backup, or hold it while that is unknown.
+    """Pass a claimed run to the holder of a later copy, or hold it while it is unknown whether there is one.
 
     Return False if its owner may continue and copy it.
     """
@@ -52,11 +52,11 @@ async def defer_to_other_hosts(mesh: Mesh, record: RunRecord, writer: CopyWriter
         awaited = AwaitedHosts([])
     await _wait_until_alive(mesh, awaited)
     states = await read_states(mesh, _peers(mesh), record.run_id)
-    later = latest_after(own, states, must_have_ended=_continues_from_backup(record))
-    if later is None and own.outcome == "done" and record.status in UNFINISHED and not record.retry_failed:
-        later = own  # it finished while the restored node was down
-    if later is not None:
-        await _defer_to(mesh, record, own, later)
+    later = [one for one in states.replies.values() if _replaces(record, one, own)]
+    if own.outcome == "done" and record.status in UNFINISHED and not record.retry_failed:
+        later.append(own)  # it finished while the restored node was down
+    if later:
+        await _defer_to(mesh, record, own, max(later, key=lambda one: one.recency))
         return True
     for peer, error in states.errors.items():
         if isinstance(error, MeshTimeout | Unreachable):  # a new copy might overwrite a later one there
@@ -85,8 +85,7 @@ async def release_unlisted_copy(mesh: Mesh, record: RunRecord) -> bool:
     own = await read_state(mesh, mesh.me.node_id, record.run_id)
     alive = alive_peers(mesh)
     listed = await read_states(mesh, [copy.node for copy in record.copies if copy.node in alive], record.run_id)
-    must_have_ended = _continues_from_backup(record)
-    if not all(own.supersedes(one, must_have_ended=must_have_ended) for one in listed.replies.values()):
+    if not all(_replaces(record, own, one) for one in listed.replies.values()):
         return True
     if listed.replies and record.status not in ACTIVE:
         reachable = next(copy for copy in record.copies if copy.node in listed.replies)
@@ -110,56 +109,69 @@ async def _resume(mesh: Mesh, record: RunRecord) -> None:
 
 
 async def _defer_to(mesh: Mesh, record: RunRecord, own: CopyState, later: CopyState) -> None:
-    """List only the latest copy of a claimed run, and give the record its outcome."""
+    """List only the latest copy of a claimed run, report its outcome, and make its holder the owner."""
     run_id = record.run_id
-    store = (await mesh.request(later.node, IdentifyStore(), timeout_s=READ_S)).id
-    if own.status.has_budget and not later.status.has_budget:
-        marked = Delta(parts=[status_part(replace(later.status, has_budget=True))])
-        await mesh.request(later.node, WriteCopy(run_id, store, fence_of(record.epoch), marked), timeout_s=READ_S)
-    if is_awaiting_hosts(record) or (later.outcome == "done" and record.status in ("paused", "failed")):
+    copy = Copy((await mesh.request(later.node, IdentifyStore(), timeout_s=READ_S)).id, later.node)
+    status = replace(later.status, has_budget=later.status.has_budget or own.status.has_budget)
+    if later.outcome is None:
+        status = replace(status, awaited=own.status.awaited)
+    if status != later.status:
+        write = WriteCopy(run_id, copy.store, fence_of(record.epoch), Delta(parts=[status_part(status)]))
+        await mesh.request(later.node, write, timeout_s=READ_S)
+    is_finished = later.outcome == "done" and record.status in ("paused", "failed")
+    if is_finished or (later.outcome == "failed" and is_awaiting_hosts(record)):
         await _resume(mesh, record)  # only a running run can be reported as ended
         claimed = await mesh.state.propose(ClaimRun(run_id, record.epoch, record.copies[0]))
         assert isinstance(claimed, RunRecord)
         record = claimed
-    await mesh.state.propose(SetCopies(run_id, record.epoch, record.sequence + 1, (Copy(store, later.node),)))
+    await mesh.state.propose(SetCopies(run_id, record.epoch, record.sequence + 1, (copy,)))
     reason = FAILED_LATER if later.outcome == "failed" else ""
     progress = later.progress
-    report = ReportRun(run_id, record.epoch, later.outcome or "paused", reason, progress.done, progress.score)
+    report = ReportRun(run_id, record.epoch, later.outcome or "queued", reason, progress.done, progress.score)
     await mesh.state.propose(report)
+    await mesh.state.propose(ClaimRun(run_id, record.epoch, copy))
 
 
 async def collect_later_responses(mesh: Mesh, record: RunRecord, writer: CopyWriter) -> None:
-    """Add the rows that other nodes have of a claimed job, if a restore may have left it behind them."""
-    can_continue = writer.kind.rows_outlive_epochs and record.status not in ("done", "cancelled")
-    if not (can_continue and was_restored(record)):
+    """Add the rows and lasting parts that unlisted copies have of a claimed job, if it was restored."""
+    if not writer.kind.rows_outlive_epochs or not _may_be_behind(record) or record.status == "done":
         return
     unlisted = set(_peers(mesh)) - {copy.node for copy in record.copies}
-    first_pages = await request_all(mesh, unlisted, ReadCopy(record.run_id, "rows"), timeout_s=READ_S)
-    for error in first_pages.errors.values():
+    holders = await read_states(mesh, unlisted, record.run_id)
+    for error in holders.errors.values():
         if isinstance(error, MeshTimeout | Unreachable):  # other errors mean that the peer has no copy
             _warn(record, error)
-    if not first_pages.replies:
-        return
-    held = {one.index for one in await writer.store.call(lambda store: store.load_scores(record.run_id))}
-    for peer, first in first_pages.replies.items():
-        page = first
-        while page.last is not None:
-            if rows := [one for one in page.rows if one.index not in held]:
-                await writer.write(Delta(rows=rows))
-                held.update(one.index for one in rows)
-            try:
-                page = await mesh.request(peer, ReadCopy(record.run_id, "rows", page.last), timeout_s=READ_S)
-            except MeshError as error:
-                _warn(record, error)
+    for peer in holders.replies:
+        try:
+            await _collect_from(mesh, peer, record.run_id, writer)
+        except MeshError as error:
+            writer.check()
+            _warn(record, error)
+
+
+async def _collect_from(mesh: Mesh, peer: str, run_id: str, writer: CopyWriter) -> None:
+    held = {one.index for one in await writer.store.call(lambda store: store.load_scores(run_id))}
+    after: int | None = -1
+    while after is not None:
+        page = await mesh.request(peer, ReadCopy(run_id, "rows", after), timeout_s=READ_S)
+        if rows := [one for one in page.rows if one.index not in held]:
+            await writer.write(Delta(rows=rows))
+        after = page.last
+    for number in writer.kind.lasting_parts:
+        if part_in(await writer.store.read(run_id, "parts", number - 1), number) is None:
+            page = await mesh.request(peer, ReadCopy(run_id, "parts", number - 1), timeout_s=READ_S)
+            if page.last != number:
                 break
+            await writer.write(page)
 
 
 def _may_be_behind(record: RunRecord) -> bool:
     return was_restored(record) and record.status != "cancelled"
 
 
-def _continues_from_backup(record: RunRecord) -> bool:
-    return record.status in ACTIVE or is_awaiting_hosts(record)
+def _replaces(record: RunRecord, one: CopyState, other: CopyState) -> bool:
+    can_continue = one.status.epoch <= record.epoch  # or else an earlier restore has fenced it beyond the record
+    return one.supersedes(other) and (can_continue or one.outcome is not None)
 
 
 def _peers(mesh: Mesh) -> list[str]:

@@ -15,6 +15,7 @@ class RunTraits:
     waits_for_rejoining_owner: a takeover is costly, so a node that has just started first tries to find the owner.
     rows_outlive_epochs: its rows are valid whoever owns it. Both copies are written concurrently, and after a restore
     it collects the later rows of other copies.
+    lasting_parts: the numbers of the parts that it collects with those rows. They are used in order, and never change.
     pauses_on_request: its executor serves `PauseAtBudget`, for rejected requests that it cannot see.
     """
 
@@ -24,4 +25,5 @@ class RunTraits:
     waits_for_leader: bool = False
     waits_for_rejoining_owner: bool = False
     rows_outlive_epochs: bool = False
+    lasting_parts: range = range(0)
     pauses_on_request: bool = False

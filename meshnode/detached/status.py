@@ -16,7 +16,7 @@ from meshnode.mesh import Mesh
 from meshnode.models.limits.spend_replication import unreachable_sources
 from meshnode.runs.titles import shown_program
 
-RECORD_LOST = "it had not succeeded when the mesh lost its record, as in the restore of an older backup"
+RECORD_LOST = "the mesh lost its record, as in a restore, and this copy has no result; a host that is down may have one"
 POLL_S = 2.0
 CATCH_UP_ATTEMPTS = 6
 

@@ -19,11 +19,10 @@ from meshnode.detached.messages import LiveProgress
 from meshnode.detached.pauses import Pause
 from meshnode.errors import MeshError
 from meshnode.models.limits.budget_refusals import BudgetRefusal
-from meshnode.storage.copies import Delta, Part
+from meshnode.storage.copies import STATUS_PART, Delta, Part
 
 log = get_logger("meshnode.detached")
 
-STATUS_PART = -999
 WATCH_S = 0.5
 SAVE_S = 10.0
 GAP_S = 30.0  # a wait outlasts this long without a reason, since retries and takeovers hide the reason briefly
@@ -32,18 +31,15 @@ GAP_S = 30.0  # a wait outlasts this long without a reason, since retries and ta
 class AwaitedHosts(msgspec.Struct, frozen=True):
     """The nodes that may have a later outcome of a restored run; see `restored_runs`.
 
-    max_silent: how many of them need not respond. has_paused: the run was paused for them, so a user has decided if it
-    is running again.
+    has_paused: the run was paused for them, so a user has decided if it is running again.
     """
 
     nodes: list[str]
-    max_silent: int = 0
     has_paused: bool = False
 
     def missing(self, responding: Collection[str]) -> list[str]:
-        """Return the silent nodes, if there are too many."""
-        silent = [node for node in self.nodes if node not in responding]
-        return silent if len(silent) > self.max_silent else []
+        """Return the silent nodes."""
+        return [node for node in self.nodes if node not in responding]
 
 
 class StoredStatus(msgspec.Struct, frozen=True):

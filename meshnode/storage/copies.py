@@ -12,6 +12,7 @@ from meshnode.storage.runs import Checkpoint, Finished, Point, Run
 #: "history" is the run itself with its metrics and last checkpoint.
 Section: TypeAlias = Literal["parts", "rows", "history"]
 
+STATUS_PART = -999  # see `meshnode.detached.stored_status`
 PRUNED = 2**63 - 1  # the fence of a deleted copy, which rejects every write
 #: A restore adds this to each run's fencing epoch, to overtake the owners that it has had since the backup.
 RUN_EPOCH_GAP = 1000

@@ -210,7 +210,7 @@ async def test_a_third_host_does_not_displace_the_awaited_copy(lab, server, mirr
 async def test_a_waiting_run_that_has_no_later_result_continues(lab, server, mirrored, trigger):
     backup = await take(server)
     await lab.nodes.running.pop("b").stop()
-    node, _ = await restore(lab, backup, loses_state=True, loses_store=True)
+    node, _ = await restore(lab, backup, loses_store=True)
     handle = await paused_for_hosts(node, mirrored)
     lab.gate.set()
     if trigger == "host returns":
@@ -221,9 +221,27 @@ async def test_a_waiting_run_that_has_no_later_result_continues(lab, server, mir
     assert (await handle.wait()).score == 75.0
 
 
-async def test_a_run_does_not_wait_for_its_only_host_which_is_lost(lab, server, monkeypatch):
+async def test_a_new_disk_waits_for_all_hosts_and_keeps_the_later_rows_of_one(lab, server, monkeypatch):
+    monkeypatch.setattr(restored_runs, "REJOIN_S", 0.5)
     monkeypatch.setattr("meshnode.detached.ownership.PAUSE_GRACE_S", 0.0)
+    await lab.start("b", data_dir=lab.folder / "b")
+    lab.gated_from = 0
     run = await submit(server)
-    node, _ = await restore(lab, await take(server), loses_state=True, loses_store=True)
+    await until(lambda: len(record_of(server, run).copies) == 2, "both copies")
+    backup = await take(server)
+    lab.gated_from = 30
+    await until(lambda: lab.count("b") == 30, "the later rows")
+    await run.pause()
+    await until(lambda: not server.detached.ownership.owns(run.id), "the stored status")
+    await lab.nodes.running.pop("b").stop()
+    node, _ = await restore(lab, backup, loses_state=True, loses_store=True)
+    await paused_for_hosts(node, run)
+
+    survivor = await lab.start("b", data_dir=lab.folder / "b")
+    await until(lambda: run.id in survivor.detached.ownership._asked, "the survivor's decision")
+    assert holders_of(node, run) == [survivor.node_id]
+    handle = await paused_for_hosts(node, run)
     lab.gate.set()
-    assert (await (await node.detached.get(run.id)).wait()).score == 75.0
+    await handle.resume()
+    assert (await handle.wait()).score == 75.0
+    assert {lab.calls[row] for row in range(30)} == {1}
