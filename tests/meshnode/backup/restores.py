@@ -22,7 +22,8 @@ async def submit(node):
 
 
 async def restore(lab, backup, name="a", *, loses_state=False, loses_store=False):
-    await lab.nodes.running.pop(name).stop()
+    if name in lab.nodes.running:
+        await lab.nodes.running.pop(name).stop()
     if loses_state:
         shutil.rmtree(lab.folder / name)
     if loses_store:

@@ -206,10 +206,28 @@ async def test_a_third_host_does_not_displace_the_awaited_copy(lab, server, mirr
     assert (await (await node.detached.get(mirrored.id)).wait(), lab.calls) == (result, calls)
 
 
+async def test_a_waiting_run_takes_the_result_of_a_host_that_it_did_not_await(lab, server, mirrored):
+    backup = await take(server)
+    await lab.nodes.running.pop("b").stop()
+    third = await lab.start("c", data_dir=lab.folder / "c")
+    await until(lambda: third.node_id in holders_of(server, mirrored), "the copy on c")
+    lab.gate.set()
+    result = await mirrored.wait()
+    calls = lab.calls.copy()
+    await lab.nodes.running.pop("c").stop()
+    node, _ = await restore(lab, backup, loses_state=True, loses_store=True)
+    handle = await paused_for_hosts(node, mirrored)
+
+    await lab.start("c", data_dir=lab.folder / "c")
+    await until(lambda: record_of(node, mirrored).status == "done", "the result")
+    assert (await handle.wait(), lab.calls) == (result, calls)
+
+
 @pytest.mark.parametrize("trigger", ["host returns", "user resumes"])
 async def test_a_waiting_run_that_has_no_later_result_continues(lab, server, mirrored, trigger):
     backup = await take(server)
-    await lab.nodes.running.pop("b").stop()
+    for name in "ab":  # in this order, or else a would drop the copy on b
+        await lab.nodes.running.pop(name).stop()
     node, _ = await restore(lab, backup, loses_store=True)
     handle = await paused_for_hosts(node, mirrored)
     lab.gate.set()

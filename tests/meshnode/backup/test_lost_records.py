@@ -132,11 +132,11 @@ async def test_a_result_that_returns_replaces_the_outdated_copies(lab, server, i
 async def test_later_rows_that_return_are_not_repeated(lab, server):
     backup = await take(server)
     run = await outdate_mirror(lab, server)
-    lab.gated_from = 30
-    await until(lambda: lab.count("a") == 30, "ten more rows")
+    lab.gated_from = 39  # more gated rows could fill the slots of those that b was evaluating
+    await until(lambda: lab.count("a") == 39, "more rows")
     await run.pause()
     await until(lambda: not server.detached.ownership.owns(run.id), "the stored status")
-    calls = [lab.calls[row] for row in range(30)]
+    calls = [lab.calls[row] for row in range(39)]
     node = await rebuild_from_mirror(lab, backup, run)
 
     latest = await start(lab, "a")
@@ -145,7 +145,7 @@ async def test_later_rows_that_return_are_not_repeated(lab, server):
     handle = await node.detached.get(run.id)
     await handle.resume()
     assert (await handle.wait()).score == 75.0
-    assert [lab.calls[row] for row in range(30)] == calls
+    assert [lab.calls[row] for row in range(39)] == calls
 
 
 async def test_a_later_retry_that_returns_replaces_the_copies_from_the_backup(lab, server):
