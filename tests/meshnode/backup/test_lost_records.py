@@ -9,10 +9,11 @@ from msgspec.structs import replace
 from consensus.machines.runs import Copy
 from meshnode.backup.restore import restore_backup, verify_backup
 from meshnode.core.fan_out import alive_peers
+from meshnode.detached import copy_writer
 from meshnode.detached.lost_records import LostRecords
 from meshnode.detached.stored_status import load_status, status_part
 from meshnode.errors import InvalidInput, Unreachable
-from meshnode.storage.copies import Delta
+from meshnode.storage.copies import STATUS_PART, Delta
 from tests.meshnode.backup.backups import file_of, take
 from tests.meshnode.backup.restores import holders_of, record_of, submit
 from tests.meshnode.backup.restores import server as server
@@ -189,3 +190,22 @@ async def test_a_run_is_not_resumed_while_no_copy_can_tell_whether_it_had_a_budg
     await stop(lab, "a")
     with pytest.raises(Unreachable, match="start one of these nodes"):
         await (await node.detached.get(run.id)).resume()
+
+
+async def test_a_new_copy_gets_its_status_last_so_that_a_partial_one_is_not_the_latest(lab, server, monkeypatch):
+    run = await submit(server)
+    await until(lambda: lab.count("a") == 20, "the first rows")
+    await run.pause()
+    await until(lambda: not server.detached.ownership.owns(run.id), "the stored status")
+    rows_before_status = []
+    write_copy = copy_writer.write_copy
+
+    async def observed(mesh, node, message, timeout_s):
+        if any(part.number == STATUS_PART for part in message.delta.parts):
+            rows_before_status.append(lab.count("b"))
+        await write_copy(mesh, node, message, timeout_s)
+
+    monkeypatch.setattr(copy_writer, "write_copy", observed)
+    await start(lab, "b")
+    await until(lambda: len(record_of(server, run).copies) == 2, "the second copy")
+    assert set(rows_before_status) == {20}
