@@ -136,7 +136,9 @@ def _stored_outcome(
     try:
         run = store.load_run(run_id)
         status = status_in(store.read(run_id, "parts", STATUS_PART - 1))
-        if run.state == "running" or (saved is not None and not _is_newer(SavedRun(run, status.epoch), saved)):
+        is_canceled = status.is_canceled and record.status in UNFINISHED
+        has_ended = run.state != "running" and (saved is None or _is_newer(SavedRun(run, status.epoch), saved))
+        if not has_ended and not is_canceled:
             return None
         if run.state == "done" and part_in(store.read(run_id, "parts", RESULT - 1), RESULT) is None:
             return None  # its owner stopped before it had stored the result
@@ -151,6 +153,8 @@ def _stored_outcome(
     if later is not None and later.status in (("done",) if run.state == "done" else ("failed", "cancelled")):
         return replace(record, status=later.status, reason=later.reason, done=later.done, score=later.score)
     progress = status.progress or LiveProgress()
+    if is_canceled:
+        return replace(record, status="cancelled", reason="", done=progress.done, score=progress.score)
     if run.state == "done":
         return replace(record, status="done", reason="", done=progress.done, score=progress.score)
     if run.state == "failed" and (later is None or later.status == "running"):  # as on a host that shares the store

@@ -23,7 +23,7 @@ class CopyState:
     """How far a node's copy has got. outcome: None unless the run has ended there."""
 
     node: str
-    outcome: Literal["done", "failed"] | None
+    outcome: Literal["done", "failed", "cancelled"] | None
     status: StoredStatus
 
     @property
@@ -45,6 +45,8 @@ async def read_state(mesh: Mesh, node: str, run_id: str) -> CopyState:
     """Read the state of one node's copy. Raises MeshError."""
     run = (await mesh.request(node, ReadCopy(run_id, "history"), timeout_s=READ_S)).run
     status = status_in(await mesh.request(node, ReadCopy(run_id, "parts", STATUS_PART - 1), timeout_s=READ_S))
+    if status.is_canceled:
+        return CopyState(node, "cancelled", status)
     if run is not None and run.state == "failed":
         return CopyState(node, "failed", status)
     if run is not None and run.state == "done":

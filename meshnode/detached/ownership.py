@@ -335,8 +335,12 @@ class RunOwnership:
             elif is_running:
                 log.info("coordinating a run", run=record.run_id, epoch=record.epoch)
                 status, reason = await self._coordinate(record, writer, owned, stored)
+                latest = self._mesh.state.machine.runs.get(record.run_id) or record
                 await stored.end(
-                    is_waiting=status == "queued" and bool(reason), refusals=owned.refusals, pause=owned.pause
+                    is_waiting=status == "queued" and bool(reason),
+                    is_canceled=latest.status == "cancelled",
+                    refusals=owned.refusals,
+                    pause=owned.pause,
                 )
                 owned.is_executing = False
                 reason = readable(hide_in_text(reason))[:MAX_REASON]

@@ -53,8 +53,8 @@ async def defer_to_other_hosts(mesh: Mesh, record: RunRecord, writer: CopyWriter
     await _wait_until_alive(mesh, awaited)
     states = await read_states(mesh, _peers(mesh), record.run_id)
     later = [one for one in states.replies.values() if _replaces(record, one, own)]
-    if own.outcome == "done" and record.status in UNFINISHED and not record.retry_failed:
-        later.append(own)  # it finished while the restored node was down
+    if own.outcome in ("done", "cancelled") and record.status in UNFINISHED and not record.retry_failed:
+        later.append(own)  # it ended while the restored node was down
     if later:
         await _defer_to(mesh, record, own, max(later, key=lambda one: one.recency))
         return True
@@ -125,9 +125,13 @@ async def _defer_to(mesh: Mesh, record: RunRecord, own: CopyState, later: CopySt
         assert isinstance(claimed, RunRecord)
         record = claimed
     await mesh.state.propose(SetCopies(run_id, record.epoch, record.sequence + 1, (copy,)))
-    reason = FAILED_LATER if later.outcome == "failed" else ""
+    outcome = later.outcome
+    if outcome == "cancelled":
+        await mesh.state.propose(ControlRun(run_id, "cancel"))
+        outcome = None
+    reason = FAILED_LATER if outcome == "failed" else ""
     progress = later.progress
-    report = ReportRun(run_id, record.epoch, later.outcome or "queued", reason, progress.done, progress.score)
+    report = ReportRun(run_id, record.epoch, outcome or "queued", reason, progress.done, progress.score)
     await mesh.state.propose(report)
     await mesh.state.propose(ClaimRun(run_id, record.epoch, copy))
 

@@ -47,7 +47,7 @@ class StoredStatus(msgspec.Struct, frozen=True):
 
     epoch: that of the latest execution. refusals: the shared budgets that paused it. notified: the last event that was
     posted to its webhook. pause: why that execution paused itself. awaited: set by a restore. spec and
-    has_budget: for a record that is lost; see `lost_records`.
+    has_budget: for a record that is lost; see `lost_records`. is_canceled: a user canceled the latest execution.
     """
 
     epoch: int = 0
@@ -58,6 +58,7 @@ class StoredStatus(msgspec.Struct, frozen=True):
     awaited: AwaitedHosts | None = None
     spec: RunSpec | None = None
     has_budget: bool = False
+    is_canceled: bool = False
 
 
 def part_in(page: Delta, number: int) -> bytes | None:
@@ -148,16 +149,17 @@ class StatusWriter:
             self._live.waiting_since = clock.update(time.time(), self._live)
             if time.monotonic() - saved_at >= SAVE_S or self._notified() not in (None, self._stored.notified):
                 saved_at = time.monotonic()
-                await self._save_progress(self._live.waiting_since, (), None)
+                await self._save_progress(self._live.waiting_since, (), None, is_canceled=False)
 
     async def end(
-        self, *, is_waiting: bool, refusals: Sequence[BudgetRefusal] = (), pause: Pause | None = None
+        self, *, is_waiting: bool, is_canceled: bool, refusals: Sequence[BudgetRefusal], pause: Pause | None
     ) -> None:
         """Store the final progress, if this node still can. is_waiting: the run could not continue, and is retried."""
-        await self._save_progress((self._live.waiting_since or time.time()) if is_waiting else None, refusals, pause)
+        waiting_since = (self._live.waiting_since or time.time()) if is_waiting else None
+        await self._save_progress(waiting_since, refusals, pause, is_canceled=is_canceled)
 
     async def _save_progress(
-        self, waiting_since: float | None, refusals: Sequence[BudgetRefusal], pause: Pause | None
+        self, waiting_since: float | None, refusals: Sequence[BudgetRefusal], pause: Pause | None, *, is_canceled: bool
     ) -> None:
         if (stored := self._stored) is None:
             return
@@ -166,7 +168,9 @@ class StatusWriter:
             latest, waiting_since=waiting_since, is_stopping=False, warnings=self._live.warnings or latest.warnings
         )
         try:
-            await self._save(replace(stored, progress=progress, refusals=refusals, pause=pause))
+            await self._save(
+                replace(stored, progress=progress, refusals=refusals, pause=pause, is_canceled=is_canceled)
+            )
         except MeshError as error:
             log.debug("cannot store the status of a detached run", run=self._record.run_id, error=str(error))
 

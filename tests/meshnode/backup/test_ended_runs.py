@@ -60,6 +60,21 @@ async def test_a_canceled_run_stays_canceled(lab, server, monkeypatch):
     assert record_of(node, run).status == "cancelled"
 
 
+@pytest.mark.parametrize("source", ["own store", "other host"])
+async def test_a_copy_keeps_a_run_canceled_when_the_state_is_lost(lab, server, mirrored, monkeypatch, source):
+    monkeypatch.setattr("meshnode.detached.ownership.CANCEL_GRACE_S", 0.0)
+    backup = await take(server)
+    await until(lambda: lab.count("b") == 20, "the first rows")
+    await mirrored.cancel()
+    await until(lambda: not server.detached.ownership.owns(mirrored.id), "the stored status")
+    calls = lab.calls.copy()
+    if source == "own store":
+        await lab.nodes.running.pop("b").stop()
+    node, _ = await restore(lab, backup, loses_state=True, loses_store=source == "other host")
+    await until(lambda: record_of(node, mirrored).done == 20, "the later progress")
+    assert (record_of(node, mirrored).status, lab.calls) == ("cancelled", calls)
+
+
 @pytest.mark.parametrize("loses_state", [False, True])
 async def test_a_run_that_the_stop_has_interrupted_continues(lab, server, monkeypatch, loses_state):
     monkeypatch.setattr("meshnode.detached.ownership.PAUSE_GRACE_S", 0.0)
