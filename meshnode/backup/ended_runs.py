@@ -59,10 +59,11 @@ def find_ended_runs(
     store: SqlCopies,
     own: Copy,
     states: LaterStates,
+    servers: dict[str, str],
 ) -> EndedRuns:
     """Compare a backup's records and runs with a stopped node's store and states. Raises StorageError.
 
-    newer: the result of `keep_newer_runs`.
+    newer: the result of `keep_newer_runs`. servers: those of the backup's header.
     """
     ended = EndedRuns()
     for record in records:
@@ -90,7 +91,7 @@ def find_ended_runs(
                 ended.kept.add(run_id)
             if not record.reason:
                 ended.paused.add(run_id)
-        awaited = _stored_awaited(store, run_id) or _other_hosts(newest or record, own)
+        awaited = _stored_awaited(store, run_id) or _other_hosts(newest or record, own, states, servers)
         if awaited is not None:
             ended.awaited[run_id] = awaited
         if newest is not None and (_is_stopped_by_user(newest) or (newest.status == "done" and awaited is None)):
@@ -105,10 +106,13 @@ def _is_stopped_by_user(record: RunRecord) -> bool:
     return record.status in ("cancelled", "deleted") or (record.status == "paused" and not record.reason)
 
 
-def _other_hosts(record: RunRecord, own: Copy) -> AwaitedHosts | None:
-    """Return the hosts of a run's other copies. Nothing says which of them, if any, a new directory replaces."""
-    nodes = [copy.node for copy in record.copies if copy.node != own.node and copy.store != own.store]
-    return AwaitedHosts(nodes) if nodes else None
+def _other_hosts(record: RunRecord, own: Copy, states: LaterStates, servers: dict[str, str]) -> AwaitedHosts | None:
+    """Return the hosts that may have a run's other copies. Nothing says which of them a new directory replaces."""
+    nodes = {copy.node for copy in record.copies if copy.store != own.store}
+    if not states.is_complete and not record.has_copy_in(own.store):  # it may have moved to any of them
+        nodes.update(servers)
+    nodes.discard(own.node)
+    return AwaitedHosts(sorted(nodes), names=servers) if nodes else None
 
 
 def _stored_awaited(store: SqlCopies, run_id: str) -> AwaitedHosts | None:

@@ -26,7 +26,10 @@ Cursor: TypeAlias = tuple[Section, int]
 
 
 class Header(msgspec.Struct, array_like=True, frozen=True, tag="header"):
-    """The mesh at the time of the backup. peers: its nodes, as in `peers.json`. revoked: its revocation list."""
+    """The mesh at the time of the backup. peers: its nodes, as in `peers.json`. revoked: its revocation list.
+
+    servers: the names of the nodes that are expected to stay, by id; empty in backups of 0.9.0.
+    """
 
     mesh_id: str
     created: float
@@ -34,6 +37,7 @@ class Header(msgspec.Struct, array_like=True, frozen=True, tag="header"):
     term: int
     peers: bytes
     revoked: bytes
+    servers: dict[str, str] = {}
 
 
 class StateChunk(msgspec.Struct, array_like=True, frozen=True, tag="state"):

@@ -132,7 +132,7 @@ def restore_backup(file: BinaryIO, contents: Contents, data_dir: Path, runs_url:
         ended = EndedRuns()
         if isinstance(store, SqlCopies):
             _fence(store, epochs, saved)  # so that no node which shares the store ends a run after the check
-            ended = find_ended_runs(contents.machine.runs, contents.detached, newer, store, own, later)
+            ended = find_ended_runs(contents.machine.runs, contents.detached, newer, store, own, later, header.servers)
             _fence(store, epochs, ended.kept - saved)
         written = saved - ended.kept - ended.elsewhere
         spend = stack.enter_context(closing(SpendDatabase(data_dir)))

@@ -53,7 +53,7 @@ from meshnode.errors import (
 from meshnode.evaluation.wind_down import WindDown
 from meshnode.mesh import Caller, Mesh
 from meshnode.models.limits.budget_refusals import BudgetRefusal, take_refusals
-from meshnode.models.limits.run_budget import account_of_run, jobs_stopped_by
+from meshnode.models.limits.run_budget import account_of_run, jobs_stopped_by, note_budget
 from meshnode.programs.tasks.run_context import run_context
 from meshnode.storage.copies import Delta, fence_of
 
@@ -373,7 +373,9 @@ class RunOwnership:
         try:
             await writer.fence()
             await collect_later_responses(self._mesh, record, writer)
-            await stored.begin(has_budget=has_budget(self._mesh, record))
+            is_budgeted = has_budget(self._mesh, record)
+            note_budget(self._mesh, record.run_id, is_budgeted)
+            await stored.begin(has_budget=is_budgeted)
             with run_context(budget_usd=record.budget, wind_down=owned.wind_down):
                 engine = asyncio.create_task(self._execute(record, writer, owned.progress))
             helpers = (writer.maintain(owned.progress), stored.watch(), owned.wind_down.cancel_when_finished(engine))

@@ -3,7 +3,7 @@
 The record of a restored run may list outdated copies. Each claim therefore compares all reachable copies first, and a
 node keeps a copy that is not listed until it has compared that with a listed one.
 
-The restore also stores which nodes had the other copies (`AwaitedHosts`). Until they respond, an unfinished run is
+The restore also stores which nodes may have other copies (`AwaitedHosts`). Until they respond, an unfinished run is
 paused and gets no second copy, because either would replace their result. A user who resumes it ends that wait.
 """
 
@@ -30,6 +30,7 @@ from meshnode.storage.copies import RUN_EPOCH_GAP, Delta, fence_of
 log = get_logger("meshnode.detached")
 
 REJOIN_S = 10.0  # how long a restored node may take to find the hosts that are up
+MAX_NAMED_HOSTS = 16  # a record's reason must stay small
 FAILED_LATER = "it failed after the backup from which the mesh was restored"
 
 
@@ -64,7 +65,8 @@ async def defer_to_other_hosts(mesh: Mesh, record: RunRecord, writer: CopyWriter
     without_copy = [peer for peer, error in states.errors.items() if error.reason == Reason.NO_COPY]
     if missing := awaited.missing([*states.replies, *without_copy, own.node]):
         if is_running:
-            reason = AWAITING_HOSTS + ", ".join(node_name(mesh, node) for node in missing)
+            names = sorted(awaited.names.get(node) or node_name(mesh, node) for node in missing)
+            reason = AWAITING_HOSTS + ", ".join(names[:MAX_NAMED_HOSTS])
             await mesh.state.propose(ReportRun(record.run_id, record.epoch, "paused", reason))
             status = replace(own.status, awaited=replace(awaited, has_paused=True))
             await writer.write(Delta(parts=[status_part(status)]))

@@ -32,10 +32,12 @@ class AwaitedHosts(msgspec.Struct, frozen=True):
     """The nodes that may have a later outcome of a restored run; see `restored_runs`.
 
     has_paused: the run was paused for them, so a user has decided if it is running again.
+    names: by id, for the nodes that the mesh may no longer list.
     """
 
     nodes: list[str]
     has_paused: bool = False
+    names: dict[str, str] = {}
 
     def missing(self, responding: Collection[str]) -> list[str]:
         """Return the silent nodes."""

@@ -296,8 +296,8 @@ class Execution:
     def _has_budget(self) -> bool:
         mesh = self._site.mesh
         rules = mesh.state.machine.ledger.rules(account_of_run(sweep_of(self._run_id) or self._run_id))
-        # A client's copy of the ledger may lag.
-        return rules is not None or (mesh.me.node_id, self._run_id) in budgeted_runs
+        is_attached = mesh.state.machine.runs.get(self._run_id) is None  # a client's copy of the ledger may lag
+        return rules is not None or (is_attached and (mesh.me.node_id, self._run_id) in budgeted_runs)
 
     async def _watch_connections(self, unseen: UnseenConnections) -> None:
         while True:

@@ -174,7 +174,7 @@ def test_jobs_that_have_ended_since_keep_their_files_after_a_key_rotation(machin
     server("down")
     output = server("restore nightly")
     assert "keep their results (cancelled: 1, done: 1, failed: 1)" in output
-    assert "will continue" not in output
+    assert "were in progress" not in output
     server("up")
     assert saved("after") == before
     assert all(server.json(f"runs status {name}")["status"] == name for name in ("done", "failed", "cancelled"))

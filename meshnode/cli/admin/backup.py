@@ -259,8 +259,8 @@ def _restore_warnings(contents: Contents, done: Restored) -> list[str]:
         )
     if active := [record.run_id for record in contents.machine.runs if record.status in ACTIVE]:
         warnings.append(
-            "runs and jobs that were in progress will continue once their other hosts have responded, or else be "
-            f"paused: {len(active)}, such as {', '.join(active[:MAX_NAMED_RUNS])}"
+            "runs and jobs that were in progress wait for their other hosts; if one is lost, start the rest and use "
+            f"`meshnode runs resume`: {len(active)}, such as {', '.join(active[:MAX_NAMED_RUNS])}"
         )
     return warnings
 

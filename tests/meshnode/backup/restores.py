@@ -37,6 +37,13 @@ async def restore(lab, backup, name="a", *, loses_state=False, loses_store=False
     return node, restored.ended
 
 
+async def restore_on_new_disk(lab, backup):
+    file = io.BytesIO(file_of(*backup))
+    url = f"sqlite:///{lab.folder}/new.db"
+    await asyncio.to_thread(restore_backup, file, verify_backup(file), lab.folder / "new", url)
+    return await lab.start("new", data_dir=lab.folder / "new")
+
+
 def record_of(node, run):
     return node.mesh.state.machine.runs.get(run.id)
 

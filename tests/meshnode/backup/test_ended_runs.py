@@ -7,7 +7,7 @@ import pytest
 from meshnode.detached import restored_runs
 from meshnode.detached.redundancy import SWEEP_S
 from tests.meshnode.backup.backups import take
-from tests.meshnode.backup.restores import holders_of, record_of, restore, submit
+from tests.meshnode.backup.restores import holders_of, record_of, restore, restore_on_new_disk, submit
 from tests.meshnode.backup.restores import server as server
 from tests.meshnode.detached.conftest import lab as lab
 from tests.meshnode.detached.lab import EXAMPLES
@@ -236,6 +236,16 @@ async def test_a_waiting_run_takes_the_result_of_a_host_that_it_did_not_await(la
     await lab.start("c", data_dir=lab.folder / "c")
     await until(lambda: record_of(node, mirrored).status == "done", "the result")
     assert (await handle.wait(), lab.calls) == (result, calls)
+
+
+async def test_a_new_disk_also_waits_for_a_server_that_had_no_copy_at_the_backup(lab, server, mirrored):
+    third = await lab.start("c", data_dir=lab.folder / "c")
+    await until(lambda: third.node_id in server.status()["voters"], "the third vote")
+    backup = await take(server)
+    await lab.nodes.running.pop("c").stop()
+    node = await restore_on_new_disk(lab, backup)
+    await paused_for_hosts(node, mirrored)
+    assert record_of(node, mirrored).reason.endswith("has not responded: c")
 
 
 @pytest.mark.parametrize("trigger", ["host returns", "user resumes"])

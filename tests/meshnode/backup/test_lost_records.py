@@ -1,21 +1,21 @@
 """A run that a restore on a new disk does not know gets its record back, and keeps its latest copy."""
 
 import asyncio
-import io
 
 import pytest
 from msgspec.structs import replace
 
 from consensus.machines.runs import Copy
-from meshnode.backup.restore import restore_backup, verify_backup
 from meshnode.core.fan_out import alive_peers
 from meshnode.detached import copy_writer
 from meshnode.detached.lost_records import LostRecords
 from meshnode.detached.stored_status import load_status, status_part
-from meshnode.errors import InvalidInput, Unreachable
+from meshnode.errors import BudgetUsedUp, InvalidInput, Unreachable
+from meshnode.models.limits.run_budget import with_payer
+from meshnode.models.request_types import Call, Origin
 from meshnode.storage.copies import STATUS_PART, Delta
-from tests.meshnode.backup.backups import file_of, take
-from tests.meshnode.backup.restores import holders_of, record_of, submit
+from tests.meshnode.backup.backups import take
+from tests.meshnode.backup.restores import holders_of, record_of, restore_on_new_disk, submit
 from tests.meshnode.backup.restores import server as server
 from tests.meshnode.detached.conftest import lab as lab
 from tests.meshnode.detached.lab import EXAMPLES
@@ -51,13 +51,6 @@ async def outdate_mirror(lab, server, *, is_old=False):
         await forget_budget(mirror, run)
     await stop(lab, "b")
     return run
-
-
-async def restore_on_new_disk(lab, backup):
-    file = io.BytesIO(file_of(*backup))
-    url = f"sqlite:///{lab.folder}/new.db"
-    await asyncio.to_thread(restore_backup, file, verify_backup(file), lab.folder / "new", url)
-    return await lab.start("new", data_dir=lab.folder / "new")
 
 
 async def test_a_run_that_the_restored_disk_does_not_know_is_stopped_and_needs_a_budget_again(lab, server):
@@ -209,3 +202,17 @@ async def test_a_new_copy_gets_its_status_last_so_that_a_partial_one_is_not_the_
     await start(lab, "b")
     await until(lambda: len(record_of(server, run).copies) == 2, "the second copy")
     assert set(rows_before_status) == {20}
+
+
+async def test_a_run_can_spend_nothing_once_a_restore_has_dropped_its_budget(lab, server, monkeypatch):
+    monkeypatch.setattr(LostRecords, "adopt", lambda *_: asyncio.sleep(0, True))
+    survivor = await start(lab, "b")
+    backup = await take(server)
+    run = await survivor.detached.evaluate("echo", EXAMPLES, budget_usd=1.0)
+    await until(lambda: lab.count("b") == 20, "the first rows")
+    await stop(lab, "a")
+    await restore_on_new_disk(lab, backup)
+    await until(lambda: record_of(survivor, run) is None, "the restored state")
+    call = with_payer(Call("model", "chat", b"{}", origin=Origin(run=run.id)), survivor.node_id)
+    with pytest.raises(BudgetUsedUp, match="can spend nothing"):
+        await survivor.models.limits.require_active(call.origin)
