@@ -498,8 +498,11 @@ class LimitService:
 
     async def _take(self, take: Take) -> Taken | None:
         began_s = clock()
+        state = self._mesh.state
         try:
-            answer = await self._mesh.state.propose(take, PROPOSE_S)
+            answer = await state.propose(take, PROPOSE_S)
+            if state.machine.index < state.written_index:  # a restored leader grants a dropped budget without limit
+                await state.reach(state.written_index, PROPOSE_S)
         except MeshError as error:
             log.warning("could not lease rate limit or budget quota", error=str(error))
             self._failing_since_s = min(self._failing_since_s, began_s)

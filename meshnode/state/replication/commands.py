@@ -22,6 +22,7 @@ from meshnode.recovery import Reason
 
 _PLAIN_BYTES = 48  # size of a Set without its string value
 _LARGEST = 1 << 63
+_EPOCH_JUMP = 100_000  # a restore raises the log index by more
 _TOO_NEW = (("mesh", "format"), ("command", "malformed"))  # the subjects and rules of such rejections
 #: These rules come from a variable's declaration. The names of the others mean nothing to a user.
 _DECLARED_RULES = ("type", "finite", "ge", "le", "choices")
@@ -42,13 +43,15 @@ def refusal_error(refusal: Refusal) -> InvalidInput:
 class MachineCommandCodec:
     """Implements `pending_writes.CommandCodec`. `committed` counts the commands that the machine processed.
 
-    `wrote(index, version)` is called with the log index and version of each successful write.
+    `wrote(index, version)` is called with the log index and version of each successful write. Any other command counts
+    as one if it may be the first in a new epoch, so that its caller can wait for the restored state.
     """
 
     def __init__(self, wrote: Callable[[int, int], None]) -> None:
         self.committed = 0
         self.encode = encode_command  # encodes a single command
         self._wrote = wrote
+        self._last_index = 0
 
     def size(self, command: Command) -> int | None:
         """Estimate the size of a packable Set, or return None for any other command.
@@ -82,6 +85,9 @@ class MachineCommandCodec:
             return
         if isinstance(result, (Written, Compared)):
             self._wrote(index, result.version)
+        elif index > self._last_index + _EPOCH_JUMP:
+            self._wrote(index, 0)
+        self._last_index = index
         future.set_result(result)
 
     def results(self, answer: bytes) -> list[Result]:

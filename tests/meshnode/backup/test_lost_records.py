@@ -10,15 +10,16 @@ from meshnode.core.fan_out import alive_peers
 from meshnode.detached import copy_writer
 from meshnode.detached.lost_records import LostRecords
 from meshnode.detached.stored_status import load_status, status_part
-from meshnode.errors import BudgetUsedUp, InvalidInput, Unreachable
-from meshnode.models.limits.run_budget import with_payer
+from meshnode.errors import InvalidInput, Unreachable
 from meshnode.models.request_types import Call, Origin
+from meshnode.state.replication.feed_follower import FeedFollower
 from meshnode.storage.copies import STATUS_PART, Delta
 from tests.meshnode.backup.backups import take
 from tests.meshnode.backup.restores import holders_of, record_of, restore_on_new_disk, submit
 from tests.meshnode.backup.restores import server as server
 from tests.meshnode.detached.conftest import lab as lab
 from tests.meshnode.detached.lab import EXAMPLES
+from tests.meshnode.models.limits.budgets import vendor as vendor
 from tests.support.waiting import until
 
 
@@ -204,15 +205,25 @@ async def test_a_new_copy_gets_its_status_last_so_that_a_partial_one_is_not_the_
     assert set(rows_before_status) == {20}
 
 
-async def test_a_run_can_spend_nothing_once_a_restore_has_dropped_its_budget(lab, server, monkeypatch):
+async def test_a_run_can_spend_nothing_once_a_restore_has_dropped_its_budget(lab, server, vendor, monkeypatch):
     monkeypatch.setattr(LostRecords, "adopt", lambda *_: asyncio.sleep(0, True))
-    survivor = await start(lab, "b")
+    survivor = await lab.start("b", data_dir=lab.folder / "b", models=vendor.models, voter="never")
     backup = await take(server)
     run = await survivor.detached.evaluate("echo", EXAMPLES, budget_usd=1.0)
     await until(lambda: lab.count("b") == 20, "the first rows")
+    follow = FeedFollower._follow
+
+    async def follow_late(follower, stream):  # so that the restored leader grants a lease first
+        await asyncio.sleep(2)
+        await follow(follower, stream)
+
+    monkeypatch.setattr(FeedFollower, "_follow", follow_late)
     await stop(lab, "a")
+    body = b'{"messages": [{"role": "user", "content": "5 tokens"}], "max_tokens": 5}'
+    call = Call("gpt", "chat", body, origin=Origin(run=run.id))
+    waiting = asyncio.create_task(survivor.models.ask(call))
+    await until(survivor.models.limits.waiting, "the request to wait for a lease")
     await restore_on_new_disk(lab, backup)
-    await until(lambda: record_of(survivor, run) is None, "the restored state")
-    call = with_payer(Call("model", "chat", b"{}", origin=Origin(run=run.id)), survivor.node_id)
-    with pytest.raises(BudgetUsedUp, match="can spend nothing"):
-        await survivor.models.limits.require_active(call.origin)
+    for answer in (await waiting, await survivor.models.ask(call)):
+        assert b"can spend nothing" in answer.body
+    assert not vendor.stub.asked
