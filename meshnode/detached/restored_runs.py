@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from consensus.machines.runs import ACTIVE, UNFINISHED, ClaimRun, ControlRun, Copy, ReportRun, RunRecord, SetCopies
 from meshnode.core.fan_out import alive_peers
 from meshnode.core.logs import get_logger
+from meshnode.core.text.money import absent_node_names
 from meshnode.detached.copy_states import READ_S, CopyState, read_state, read_states
 from meshnode.detached.copy_writer import CopyWriter
 from meshnode.detached.messages import IdentifyStore, ReadCopy, WriteCopy
@@ -65,8 +66,7 @@ async def defer_to_other_hosts(mesh: Mesh, record: RunRecord, writer: CopyWriter
     without_copy = [peer for peer, error in states.errors.items() if error.reason == Reason.NO_COPY]
     if missing := awaited.missing([*states.replies, *without_copy, own.node]):
         if is_running:
-            names = sorted(awaited.names.get(node) or node_name(mesh, node) for node in missing)
-            reason = AWAITING_HOSTS + ", ".join(names[:MAX_NAMED_HOSTS])
+            reason = AWAITING_HOSTS + ", ".join(_names_of(mesh, missing, awaited)[:MAX_NAMED_HOSTS])
             await mesh.state.propose(ReportRun(record.run_id, record.epoch, "paused", reason))
             status = replace(own.status, awaited=replace(awaited, has_paused=True))
             await writer.write(Delta(parts=[status_part(status)]))
@@ -93,6 +93,13 @@ async def release_unlisted_copy(mesh: Mesh, record: RunRecord) -> bool:
         reachable = next(copy for copy in record.copies if copy.node in listed.replies)
         await mesh.state.propose(SetCopies(record.run_id, record.epoch, record.sequence + 1, (reachable,)))
     return False
+
+
+def _names_of(mesh: Mesh, missing: list[str], awaited: AwaitedHosts) -> list[str]:
+    others = [one for one in mesh.members() if one.node_id not in missing]
+    live = [(one.name, one.role, one.state) for one in others if one.state == "alive"]
+    absent = [(awaited.names.get(node) or node_name(mesh, node), "node", "dead") for node in missing]
+    return absent_node_names([*live, *absent])
 
 
 async def _wait_until_alive(mesh: Mesh, awaited: AwaitedHosts) -> None:

@@ -6,6 +6,7 @@ import pytest
 
 from meshnode.detached import restored_runs
 from meshnode.detached.redundancy import SWEEP_S
+from meshnode.errors import MeshError
 from tests.meshnode.backup.backups import take
 from tests.meshnode.backup.restores import holders_of, record_of, restore, restore_on_new_disk, submit
 from tests.meshnode.backup.restores import server as server
@@ -278,7 +279,9 @@ async def test_a_new_disk_waits_for_all_hosts_and_keeps_the_later_rows_of_one(la
     await until(lambda: not server.detached.ownership.owns(run.id), "the stored status")
     await lab.nodes.running.pop("b").stop()
     node, _ = await restore(lab, backup, loses_state=True, loses_store=True)
-    await paused_for_hosts(node, run)
+    with pytest.raises(MeshError, match="has not responded: b, the former a;") as raised:
+        await (await paused_for_hosts(node, run)).wait()
+    assert raised.type is MeshError
 
     survivor = await lab.start("b", data_dir=lab.folder / "b")
     await until(lambda: run.id in survivor.detached.ownership._asked, "the survivor's decision")
