@@ -214,7 +214,7 @@ class Execution:
         self._spec = spec
         self._log.hide([*secrets.values(), *spec.argument_secrets])
         async with AsyncExitStack() as stack:
-            stack.push_async_callback(asyncio.to_thread, self._leave_workspace)
+            stack.push_async_callback(_clean_up, self._leave_workspace)
             environment = await self._prepare(project, content(), stack)
             results, self._has_started = await self._open_results(project), True
             storing = asyncio.create_task(results.store_until(self._has_command_ended))
@@ -504,7 +504,7 @@ class Execution:
             if outcome != "stopped":
                 raise
         finally:
-            await asyncio.to_thread(self._evaluations.close)
+            await _clean_up(self._evaluations.close)
 
     async def _run_record(self, outcome: State) -> Delta:
         run = await self._writer.store.call(lambda store: store.load_run(self._run_id))
@@ -536,6 +536,11 @@ def describe_replay(report: ReplayReport) -> str:
     recorded = counted(report.recorded, "recorded response")
     line = f"replayed {report.replayed:,} of {recorded}, and requested {report.requested:,}"
     return f"{line}; {report.masked:,} matched only with another time, id or folder" if report.masked else line
+
+
+async def _clean_up(cleanup: Callable[[], None]) -> None:
+    """Run a cleanup in a thread. Unlike with `to_thread`, cancellation cannot drop it while all threads are busy."""
+    await asyncio.shield(asyncio.get_running_loop().run_in_executor(None, cleanup))
 
 
 def _is_notebook(script: str | None) -> bool:

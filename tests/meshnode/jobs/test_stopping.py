@@ -3,6 +3,7 @@
 import asyncio
 import json
 import threading
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -10,6 +11,8 @@ from consensus.machines.runs import ControlRun
 from meshnode.errors import InvalidInput, NoLeader, Unreachable
 from meshnode.jobs import api
 from meshnode.jobs.changes import Scanner
+from meshnode.jobs.evaluations import EvaluationFile
+from meshnode.jobs.execution import Execution
 from meshnode.jobs.replay import attempt_gateway
 from meshnode.jobs.request import package
 from meshnode.server.routes.detached_runs import _result_lines
@@ -60,6 +63,38 @@ async def test_a_pause_after_the_commands_end_keeps_its_results_and_does_not_rep
     assert (result.exit_code, result.attempts) == (0, 1)
     *_, line = [one async for one in _result_lines(host, job)]
     assert json.loads(line)["result"]["exit_code"] == 0
+
+
+@pytest.mark.parametrize("cleanup", [EvaluationFile.close, Execution._leave_workspace])
+async def test_a_second_stop_does_not_skip_a_cleanup_that_waits_for_a_thread(lab, monkeypatch, cleanup):
+    loop = asyncio.get_running_loop()
+    run_in_executor = loop.run_in_executor
+    may_run = threading.Event()
+    stopped = []
+    finished = []
+
+    def cleanup_and_note(owner):
+        cleanup(owner)
+        finished.append(owner)
+
+    def queue_and_stop(executor, function, *arguments):
+        if cleanup_and_note.__name__ not in repr(function):
+            return run_in_executor(executor, function, *arguments)
+        stopped.append(asyncio.current_task())
+        loop.call_soon(stopped[-1].cancel)
+        return run_in_executor(busy, function, *arguments)
+
+    monkeypatch.setattr(f"{cleanup.__module__}.{cleanup.__qualname__}", cleanup_and_note)
+    host = await lab.start("host")
+    job = await lab.submit(host)
+    await started(job)
+    monkeypatch.setattr(loop, "run_in_executor", queue_and_stop)
+    with ThreadPoolExecutor(1) as busy:
+        busy.submit(may_run.wait, 30)
+        await job.pause()
+        await until(lambda: stopped and stopped[0].done())
+        may_run.set()
+    assert len(finished) == 1
 
 
 async def test_a_job_with_side_effects_survives_a_new_budget_and_a_brief_pause(lab):
