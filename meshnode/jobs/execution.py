@@ -64,6 +64,7 @@ from meshnode.mesh import Mesh
 from meshnode.models.gateway_address import KEY_VARIABLE
 from meshnode.models.limits.run_budget import account_of_run, budgeted_runs
 from meshnode.models.service import Models
+from meshnode.shipping.disk_cache import run_to_completion
 from meshnode.shipping.dotenv_files import defined_names, is_dotenv
 from meshnode.shipping.overlay import Environment
 from meshnode.shipping.project import Project
@@ -214,7 +215,7 @@ class Execution:
         self._spec = spec
         self._log.hide([*secrets.values(), *spec.argument_secrets])
         async with AsyncExitStack() as stack:
-            stack.push_async_callback(_clean_up, self._leave_workspace)
+            stack.push_async_callback(run_to_completion, self._leave_workspace)
             environment = await self._prepare(project, content(), stack)
             results, self._has_started = await self._open_results(project), True
             storing = asyncio.create_task(results.store_until(self._has_command_ended))
@@ -504,7 +505,7 @@ class Execution:
             if outcome != "stopped":
                 raise
         finally:
-            await _clean_up(self._evaluations.close)
+            await run_to_completion(self._evaluations.close)
 
     async def _run_record(self, outcome: State) -> Delta:
         run = await self._writer.store.call(lambda store: store.load_run(self._run_id))
@@ -536,11 +537,6 @@ def describe_replay(report: ReplayReport) -> str:
     recorded = counted(report.recorded, "recorded response")
     line = f"replayed {report.replayed:,} of {recorded}, and requested {report.requested:,}"
     return f"{line}; {report.masked:,} matched only with another time, id or folder" if report.masked else line
-
-
-async def _clean_up(cleanup: Callable[[], None]) -> None:
-    """Run a cleanup in a thread. Unlike with `to_thread`, cancellation cannot drop it while all threads are busy."""
-    await asyncio.shield(asyncio.get_running_loop().run_in_executor(None, cleanup))
 
 
 def _is_notebook(script: str | None) -> bool:

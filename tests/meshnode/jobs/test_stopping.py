@@ -70,7 +70,7 @@ async def test_a_second_stop_does_not_skip_a_cleanup_that_waits_for_a_thread(lab
     loop = asyncio.get_running_loop()
     run_in_executor = loop.run_in_executor
     may_run = threading.Event()
-    stopped = []
+    is_stopped = asyncio.Event()
     finished = []
 
     def cleanup_and_note(owner):
@@ -80,8 +80,8 @@ async def test_a_second_stop_does_not_skip_a_cleanup_that_waits_for_a_thread(lab
     def queue_and_stop(executor, function, *arguments):
         if cleanup_and_note.__name__ not in repr(function):
             return run_in_executor(executor, function, *arguments)
-        stopped.append(asyncio.current_task())
-        loop.call_soon(stopped[-1].cancel)
+        loop.call_soon(asyncio.current_task().cancel)
+        loop.call_soon(loop.call_soon, is_stopped.set)  # once the cancellation has reached the queue
         return run_in_executor(busy, function, *arguments)
 
     monkeypatch.setattr(f"{cleanup.__module__}.{cleanup.__qualname__}", cleanup_and_note)
@@ -92,7 +92,7 @@ async def test_a_second_stop_does_not_skip_a_cleanup_that_waits_for_a_thread(lab
     with ThreadPoolExecutor(1) as busy:
         busy.submit(may_run.wait, 30)
         await job.pause()
-        await until(lambda: stopped and stopped[0].done())
+        await until(is_stopped.is_set)
         may_run.set()
     assert len(finished) == 1
 
