@@ -78,7 +78,7 @@ CLIENTS := .make/clients
 
 install-clients: $(CLIENTS)/venv/.ready $(CLIENTS)/js/.ready
 
-clients: install-clients  ## real clients against each upstream protocol; needs Node.js
+clients: install-clients  ## real clients against each upstream protocol; needs Node.js 26
 	sh .ci/loopback-only $(CLIENTS)/venv/bin/python -m tests.clients $(ARGS)
 
 replay: $(CLIENTS)/venv/.ready  ## recorded vendor traffic: make replay CASSETTES=../pydantic-ai

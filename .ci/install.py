@@ -92,7 +92,6 @@ def install_with_pip(python: Path, arguments: Sequence[str], pins: str) -> bool:
     sys.stderr.write("installing with pip, which is slower than uv\n")
     subprocess.run([python, "-m", "ensurepip"], stdout=subprocess.DEVNULL, check=True)
     install = [python, "-m", "pip", "install", "-q", "--disable-pip-version-check", *constraint(pins)]
-    subprocess.run([*install, "--upgrade", "pip"])  # optional: Python 3.11's own pip takes a minute longer to resolve
     environment = {"PIP_BUILD_CONSTRAINT": os.path.abspath(pins)} if pins else {}
     return subprocess.run([*install, "--no-compile", *arguments], env=os.environ | environment).returncode == 0
 

@@ -11,7 +11,7 @@ from pathlib import Path
 from install import uv_settings
 
 PINS = Path(__file__).with_name("pins.txt")
-HEADER = "# The versions that the make targets and CI install, on every supported Python. Written by `make pins`.\n"
+HEADER = "# The versions that the make targets and CI install. Written by `make pins`.\n"
 EXTRAS = ("dev", "dspy", "examples", "llama", "postgres", "redis")
 TOOLS = ("pip", "editables")  # hatchling needs the latter for an editable install
 #: Programs from conda-forge are comments, which pip skips and `.ci/conda` reads.
@@ -20,8 +20,8 @@ PROGRAMS = {"llama.cpp": "*", "ollama": "cpu*"}  # with their builds
 
 
 def python_pins() -> str:
-    """Resolve for all supported Pythons and platforms at once."""
-    command = [sys.executable, *("-m", "uv", "pip", "compile", "-q", "--universal", "--python-version", "3.11")]
+    """Resolve for this platform. A resolution for all of them holds versions back for those that lack wheels."""
+    command = [sys.executable, "-m", "uv", "pip", "compile", "-q"]
     command += ["--no-header", "--no-annotate", *(f"--extra={extra}" for extra in EXTRAS)]
     command += ["pyproject.toml", "docs/requirements.txt", "-"]
     return subprocess.check_output(command, input="\n".join(TOOLS), env=os.environ | (uv_settings() or {}), text=True)

@@ -46,7 +46,7 @@ class Writer(threading.Thread):
             began = time.perf_counter()
             try:
                 self._write(len(self.latencies))
-            except (MeshError, httpx.HTTPError):
+            except MeshError, httpx.HTTPError:
                 self.failed += 1
             self.latencies.append(time.perf_counter() - began)
 

@@ -31,7 +31,7 @@ def reference_usd(body: dict[str, Any], provider: str) -> float | None:
     try:
         extracted = extract_usage(body, provider_id=provider, api_flavor=flavor)
         return float(extracted.calc_price(price_context={"service_tier": tier}).total_price)
-    except (LookupError, ValueError):
+    except LookupError, ValueError:
         return None
 
 

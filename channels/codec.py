@@ -59,7 +59,7 @@ def _checked(decode: Decode, split: Callable[[Bytes], list[msgspec.Raw]], librar
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
             try:
                 version = library.decode(split(frame)[0], type=int)
-            except (msgspec.DecodeError, UnicodeDecodeError, RecursionError, IndexError):
+            except msgspec.DecodeError, UnicodeDecodeError, RecursionError, IndexError:
                 version = VERSION
             if version == VERSION:
                 raise Malformed(f"not a packet: {error}") from None

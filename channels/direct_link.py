@@ -15,7 +15,6 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Sequence
-from typing import Generic, TypeVar
 
 from channels.framed_tcp import FramedConnection
 from channels.wire import Bytes, Path, Sent, Wire
@@ -31,8 +30,6 @@ MAX_BUFFERED, MAX_BUFFERED_BYTES = 1024, 64 << 20
 SPAN = 1 << 40
 #: The frame kind of a packet.
 PACKET = 0
-
-T = TypeVar("T")
 
 
 class DirectLink:
@@ -112,7 +109,7 @@ class DirectLink:
         self._tcp.close()
 
 
-class ReorderBuffer(Generic[T]):
+class ReorderBuffer[T]:
     """Restores the order of one peer's packets."""
 
     __slots__ = ("_bytes", "_early", "delivered")

@@ -7,15 +7,9 @@ a real task from its first step, so `asyncio.timeout`, task groups and cancellat
 from __future__ import annotations
 
 import asyncio
-import sys
 from collections.abc import Callable, Coroutine, Generator
-from contextvars import Context, copy_context
+from contextvars import Context
 from typing import Any
-
-
-def can_step_task(loop: asyncio.AbstractEventLoop) -> bool:
-    """Whether a task can be stepped synchronously, which is impossible inside another task."""
-    return asyncio.current_task(loop) is None
 
 
 class ResumePoint:
@@ -33,12 +27,12 @@ class ResumePoint:
         self._context: Context | None = None
         self._cancelled = False
 
-    def __await__(self) -> Generator[ResumePoint, None, None]:
+    def __await__(self) -> Generator[ResumePoint]:
         self._asyncio_future_blocking = True
         yield self
 
     def resume(self) -> None:
-        """Run the waiting task's next step now. Requires `can_step_task`."""
+        """Run the waiting task's next step now. Impossible inside another task."""
         callback, self._callback = self._callback, None
         if callback is not None and self._context is not None:
             self._context.run(callback, self)
@@ -63,39 +57,6 @@ class ResumePoint:
         return self._loop
 
 
-if sys.version_info >= (3, 12):
-
-    def start(coroutine: Coroutine[Any, Any, Any], loop: asyncio.AbstractEventLoop) -> asyncio.Task[Any]:
-        """Create a task and run its first step immediately; it may finish in that step."""
-        return asyncio.Task(coroutine, loop=loop, eager_start=True)
-
-else:
-
-    def start(coroutine: Coroutine[Any, Any, Any], loop: asyncio.AbstractEventLoop) -> asyncio.Task[Any]:
-        """Create a task and, unless inside another task, run its first step immediately.
-
-        Emulates Python 3.12's `eager_start` by patching the loop's `call_soon` while the task schedules its first step.
-        """
-        if not can_step_task(loop):
-            return loop.create_task(coroutine)
-        own, call_soon = copy_context(), loop.call_soon
-        step: Callable[[], object] | None = None
-
-        def intercept(callback: Callable[..., object], *args: Any, context: Context | None = None) -> None:
-            # Signal handlers and the garbage collector may also schedule callbacks now. On Ctrl-C asyncio cancels the
-            # main task, which hangs if its wake-up is lost. Only the new task has this context.
-            nonlocal step
-            if context is own:
-                step = callback
-            else:
-                call_soon(callback, *args, context=context)
-
-        patched: Any = loop
-        patched.call_soon = intercept
-        try:
-            task = asyncio.Task(coroutine, loop=loop, name="serve", context=own)
-        finally:
-            del patched.call_soon
-        assert step is not None
-        own.run(step)
-        return task
+def start(coroutine: Coroutine[Any, Any, Any], loop: asyncio.AbstractEventLoop) -> asyncio.Task[Any]:
+    """Create a task and run its first step immediately; it may finish in that step."""
+    return asyncio.Task(coroutine, loop=loop, eager_start=True)

@@ -22,16 +22,13 @@ import threading
 import traceback
 from collections.abc import Callable, Hashable, Iterable, Iterator
 from contextlib import contextmanager, suppress
-from typing import Any, NoReturn, Protocol, TypeVar
+from typing import Any, NoReturn, Protocol
 from weakref import WeakKeyDictionary
 
 
 class _File(Protocol):
     def fileno(self) -> int: ...
 
-
-T = TypeVar("T")
-F = TypeVar("F", bound=_File)
 
 _ANY_HOST = "*"
 _CHILD_WAIT_MS = 1000
@@ -40,7 +37,7 @@ _loops: list[asyncio.AbstractEventLoop] = []
 _forking = threading.local()
 
 
-def own(file: F) -> F:
+def own[F: _File](file: F) -> F:
     """Register a file or socket for as long as it is open, and return it."""
     claim(file, lambda one: [one.fileno()])
     return file
@@ -59,7 +56,7 @@ def own_listener(listener: socket.socket) -> socket.socket:
     return listener
 
 
-def claim(owner: T, keys: Callable[[T], Iterable[Hashable]]) -> None:
+def claim[T](owner: T, keys: Callable[[T], Iterable[Hashable]]) -> None:
     """Register an owner. A child calls `keys(owner)` for its descriptors, or for keys of `bound_to` and `connected_to`.
 
     `keys` must not refer to the owner, which would then never be released.

@@ -107,7 +107,7 @@ class FramedConnection:
             return True
         try:
             sent = self._connection.send(frame)
-        except (BlockingIOError, InterruptedError):
+        except BlockingIOError, InterruptedError:
             sent = 0
         except OSError:
             self._loop.call_soon(self._end)  # deferred, to avoid re-entering the sender
@@ -134,7 +134,7 @@ class FramedConnection:
     def _write(self) -> None:
         try:
             sent = self._connection.send(self.unsent)
-        except (BlockingIOError, InterruptedError):
+        except BlockingIOError, InterruptedError:
             return
         except OSError:
             self._end()
@@ -146,7 +146,7 @@ class FramedConnection:
     def _read(self) -> None:
         try:
             data = self._connection.recv(self._read_bytes)
-        except (BlockingIOError, InterruptedError):
+        except BlockingIOError, InterruptedError:
             return
         except OSError:
             data = b""

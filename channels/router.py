@@ -40,7 +40,7 @@ from channels.wire import Bytes, Path, Wire
 class _Done:
     """A completed awaitable, shared by all casts that need no acknowledgment."""
 
-    def __await__(self) -> Generator[Any, None, None]:
+    def __await__(self) -> Generator[Any]:
         return
         yield
 

@@ -6,9 +6,7 @@ which UTF-8 cannot encode. They are escaped as in tracebacks (`\\ud83d`); JSON d
 
 from __future__ import annotations
 
-from typing import Any, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 #: Exception messages are truncated to this length.
 MESSAGE_CHARACTERS = 4_000
@@ -40,7 +38,7 @@ def kind_of(error: BaseException) -> str:
     return str(_name(type(error)))
 
 
-def with_readable_text(message: T) -> T:
+def with_readable_text[T](message: T) -> T:
     """Copy a struct with `readable` applied to all strings. Raises a msgspec error for mistyped values."""
     import msgspec  # lazy: formatting errors does not need it
 

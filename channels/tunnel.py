@@ -66,7 +66,7 @@ class _Pump:
     def _read(self) -> None:
         try:
             self._unsent = self._source.recv(BUFFER_BYTES)
-        except (BlockingIOError, InterruptedError):
+        except BlockingIOError, InterruptedError:
             return
         except OSError:
             self._unsent = b""
@@ -86,7 +86,7 @@ class _Pump:
     def _send(self) -> bool:
         try:
             sent = self._sink.send(self._unsent)
-        except (BlockingIOError, InterruptedError):
+        except BlockingIOError, InterruptedError:
             return True
         except OSError:
             return False

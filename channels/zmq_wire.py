@@ -448,7 +448,7 @@ class ZmqWire:
         """Return a connection's announcement, or the reason to reject it."""
         try:
             announced = msgspec.msgpack.decode(link, type=Announcement)
-        except (msgspec.DecodeError, UnicodeDecodeError):
+        except msgspec.DecodeError, UnicodeDecodeError:
             return "stranger"
         if announced.version != VERSION:
             return "version"

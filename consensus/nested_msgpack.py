@@ -8,11 +8,9 @@ reach, so existing entries stay valid.
 
 from __future__ import annotations
 
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
-
-T = TypeVar("T")
 
 MAX_NESTING = 10_000  # levels of arrays and maps
 KNOWN_NESTING = 32  # more than any command has
@@ -25,7 +23,7 @@ _OPENING = bytes((*range(0x80, 0xA0), *range(0xDC, 0xE0)))
 _NIL = b"\xc0"
 
 
-def decode(decoder: msgspec.msgpack.Decoder[T], data: bytes) -> T:
+def decode[T](decoder: msgspec.msgpack.Decoder[T], data: bytes) -> T:
     """Decode `data` with bounded recursion. Raises one of MALFORMED."""
     return decoder.decode(_flattened(data))
 

@@ -137,7 +137,7 @@ def _public_files(directory: Path) -> Iterator[Path]:
 def _docstrings(path: Path) -> Iterator[str]:
     try:
         tree = ast.parse(path.read_bytes())
-    except (SyntaxError, ValueError):
+    except SyntaxError, ValueError:
         return  # some library files are deliberately invalid
     pending: list[ast.AST] = [tree]
     while pending:

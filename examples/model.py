@@ -82,7 +82,7 @@ def _content(reply: httpx.Response) -> str:
         content = message["content"]
         if isinstance(content, list):  # some endpoints return content parts
             content = "".join(part.get("text") or "" for part in content)
-    except (ValueError, KeyError, IndexError, TypeError, AttributeError):
+    except ValueError, KeyError, IndexError, TypeError, AttributeError:
         raise ModelError(f"{reply.url} returned 200 without a chat completion: {reply.text[:200]!r}") from None
     if message.get("refusal"):
         raise ModelError(f"the model refused: {message['refusal']}")
@@ -106,14 +106,14 @@ def _tokens(reply: httpx.Response) -> tuple[int, int]:
     try:
         reported = reply.json()["usage"]
         return int(reported["prompt_tokens"]), int(reported["completion_tokens"])
-    except (ValueError, KeyError, TypeError):
+    except ValueError, KeyError, TypeError:
         return 0, 0  # not all endpoints report usage
 
 
 def _message(reply: httpx.Response) -> str:
     try:
         return str(reply.json()["error"]["message"])
-    except (ValueError, KeyError, TypeError):
+    except ValueError, KeyError, TypeError:
         return reply.text[:200]
 
 
@@ -126,5 +126,5 @@ def _retry_after_s(reply: httpx.Response, default_s: float) -> float:
         if reported.strip().isdecimal():
             return float(reported)
         return max(0.0, parsedate_to_datetime(reported).timestamp() - time.time())
-    except (TypeError, ValueError, OverflowError):
+    except TypeError, ValueError, OverflowError:
         return default_s

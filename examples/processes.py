@@ -135,7 +135,7 @@ class Processes:
         for process in self._started:
             try:
                 os.killpg(process.popen.pid, signal.SIGKILL)
-            except (ProcessLookupError, PermissionError):
+            except ProcessLookupError, PermissionError:
                 continue  # already gone; macOS raises PermissionError for a group of zombies
             process.popen.wait()
 

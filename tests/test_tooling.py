@@ -21,7 +21,6 @@ from tests.support.commands import ROOT
 
 INSTALLER = runpy.run_path(str(ROOT / ".ci" / "install.py"))
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
-PYTHONS = re.findall(r"Python :: (3\.\d+)", " ".join(PROJECT["classifiers"]))
 
 
 def requirements_in(path: str) -> list[Requirement]:
@@ -29,13 +28,11 @@ def requirements_in(path: str) -> list[Requirement]:
     return [Requirement(line) for line in lines if line]
 
 
-@pytest.mark.parametrize("python", PYTHONS)
-def test_each_range_that_make_installs_has_a_pin_within_it(python: str) -> None:
-    pins, platform = {}, {"python_version": python, "python_full_version": f"{python}.0"}
+def test_each_range_that_make_installs_has_a_pin_within_it() -> None:
+    pins = {}
     for pin in requirements_in(".ci/pins.txt"):
         assert (pin.url, [one.operator for one in pin.specifier]) == (None, ["=="])
-        if pin.marker is None or pin.marker.evaluate(platform):
-            pins[pin.name] = str(pin.specifier).removeprefix("==")
+        pins[pin.name] = str(pin.specifier).removeprefix("==")
     extras = ",".join(re.findall(r"-e '\.\[(.+)\]'", (ROOT / "Makefile").read_text())).split(",")
     lines = [line for extra in set(extras) - {"bench"} for line in PROJECT["optional-dependencies"][extra]]
     ranges = [*map(Requirement, PROJECT["dependencies"] + lines), *requirements_in("docs/requirements.txt")]

@@ -13,7 +13,6 @@ import time
 from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from typing import TypeVar
 
 import msgspec
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
@@ -51,8 +50,6 @@ DELAYS_S = (0.001, 0.010)
 ROUND_ID = "0" * 32
 K = 8
 
-R = TypeVar("R")
-
 
 @dataclass
 class Meter:
@@ -73,7 +70,7 @@ class Meter:
         self.checked += 1
         return self._timed(lambda: verify(public, signature, message))
 
-    def _timed(self, work: Callable[[], R]) -> R:
+    def _timed[R](self, work: Callable[[], R]) -> R:
         begin = time.process_time()
         try:
             return work()

@@ -65,7 +65,7 @@ class ChatConnection(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         try:
             self._parser.feed_data(data)
-        except (httptools.HttpParserError, httptools.HttpParserUpgrade):
+        except httptools.HttpParserError, httptools.HttpParserUpgrade:
             self._transport.close()  # smg probes for gRPC
 
     def on_message_begin(self) -> None:

@@ -20,14 +20,13 @@ A state machine passes every COMMAND entry to one `ClientSessions` and includes 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Annotated, Any, NamedTuple, TypeAlias, TypeVar
+from typing import Annotated, Any, NamedTuple, TypeAlias
 
 import msgspec
 from msgspec import Meta
 
 from consensus.nested_msgpack import MALFORMED, decode
 
-T = TypeVar("T")
 Natural: TypeAlias = Annotated[int, Meta(ge=0, le=(1 << 63) - 1)]
 
 
@@ -224,7 +223,7 @@ class ClientSessions:
         self._tables[index] = Table()
         return Opened(index)
 
-    def apply_all(
+    def apply_all[T](
         self, first_index: int, entries: Sequence[bytes], otherwise: Callable[[int, bytes], Outcome | T]
     ) -> list[bytes | Outcome | T]:
         """Apply consecutive entries. Applied results are returned as plain bytes.

@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-from typing import TypeVar
-
-Delay = TypeVar("Delay", int, float)  # ticks or seconds
-
 _MAX_DOUBLINGS = 64  # enough to reach any cap; an unbounded retry count would overflow a float
 
 
-def backoff_delay(delay: Delay, maximum: Delay, *, doublings: int = 1, minimum: Delay | None = None) -> Delay:
+def backoff_delay[Delay: (int, float)](
+    delay: Delay, maximum: Delay, *, doublings: int = 1, minimum: Delay | None = None
+) -> Delay:
     """Double `delay` the given number of times, and clamp the result to `minimum` and `maximum`.
 
     Pass either the previous delay, or the initial delay and the retry count as `doublings`. `minimum` starts a

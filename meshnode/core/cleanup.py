@@ -4,12 +4,9 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable
-from typing import TypeVar
-
-T = TypeVar("T")
 
 
-async def uninterrupted(cleanup: Awaitable[T]) -> T:
+async def uninterrupted[T](cleanup: Awaitable[T]) -> T:
     """Like `asyncio.shield`, but an error that comes after the caller has gone is dropped, instead of logged."""
     task = asyncio.ensure_future(cleanup)
     task.add_done_callback(lambda done: done.cancelled() or done.exception())

@@ -57,7 +57,7 @@ def verify(public_key: bytes, signature: bytes, message: bytes) -> bool:
     """Whether the holder of a key signed this message."""
     try:
         Ed25519PublicKey.from_public_bytes(public_key).verify(signature, message)
-    except (InvalidSignature, ValueError):
+    except InvalidSignature, ValueError:
         return False
     return True
 

@@ -112,7 +112,7 @@ def pack(value: Any, *, name: str = "value") -> bytes:
             data = _pack_simple(value)
             if len(data) <= MAX_BYTES:
                 return data
-        except (UnicodeEncodeError, OverflowError):
+        except UnicodeEncodeError, OverflowError:
             pass  # lone surrogates and integers over 64 bits take the slow path
     elif (plain := _pack_plain(value)) is not None and len(plain) <= MAX_BYTES and not _is_deep(plain, value):
         return plain

@@ -8,7 +8,7 @@ import tempfile
 import threading
 import weakref
 from collections.abc import Callable
-from typing import IO, Generic, TypeVar
+from typing import IO
 
 import msgspec
 
@@ -17,7 +17,6 @@ from meshnode.errors import MeshError, StorageError
 
 log = get_logger("meshnode.storage")
 
-T = TypeVar("T")
 
 MAX_IN_MEMORY = 1024
 CHUNK_ITEMS = 256
@@ -25,7 +24,7 @@ CHUNK_ITEMS = 256
 _decode_chunk = msgspec.msgpack.Decoder(list[tuple[int, bytes]]).decode
 
 
-class SpillBuffer(Generic[T]):
+class SpillBuffer[T]:
     """Items numbered from 0, put in any order and taken in order. Thread-safe.
 
     Above `max_in_memory` items, the newest are written in chunks to a private file without a name, which is deleted

@@ -5,13 +5,9 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable
-from typing import TypeVar
-
-C = TypeVar("C")
-T = TypeVar("T")
 
 
-async def first_result(
+async def first_result[C, T](
     candidates: Iterable[C], attempt: Callable[[C], Awaitable[T | None]], *, stagger_s: float
 ) -> T | None:
     """Return the first result that is not None, if any, and cancel the other attempts.

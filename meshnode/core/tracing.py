@@ -22,7 +22,7 @@ import time
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
 from contextvars import ContextVar
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -36,8 +36,6 @@ SPANS_PER_S = 2000
 SKIP_BATCH = 64  # operations to skip at the sampling limit before reading the clock again
 HEADER = "traceparent"
 _TRACEPARENT = re.compile(r"[0-9a-f]{2}-(?!0{32})([0-9a-f]{32})-([0-9a-f]{16})-")
-
-T = TypeVar("T")
 
 
 class Span(msgspec.Struct, array_like=True, frozen=True):
@@ -209,7 +207,7 @@ class SpanRecorder:
         return reply
 
 
-async def await_within(span: OpenSpan, work: Awaitable[T]) -> T:
+async def await_within[T](span: OpenSpan, work: Awaitable[T]) -> T:
     """Await `work` inside the span, then end the span."""
     try:
         return await await_begun(span, work)
@@ -217,7 +215,7 @@ async def await_within(span: OpenSpan, work: Awaitable[T]) -> T:
         span.end()
 
 
-async def await_begun(span: OpenSpan, work: Awaitable[T]) -> T:
+async def await_begun[T](span: OpenSpan, work: Awaitable[T]) -> T:
     """Await `work` inside the span, ending the span only on failure."""
     token = _current.set(span)
     try:
@@ -229,7 +227,7 @@ async def await_begun(span: OpenSpan, work: Awaitable[T]) -> T:
         _current.reset(token)
 
 
-async def _stream_within(span: OpenSpan, reply: AsyncIterator[T]) -> AsyncIterator[T]:
+async def _stream_within[T](span: OpenSpan, reply: AsyncIterator[T]) -> AsyncIterator[T]:
     _current.set(span)  # affects only the task that consumes this stream
     try:
         async for part in reply:

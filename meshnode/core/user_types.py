@@ -23,11 +23,9 @@ from fractions import Fraction
 from itertools import count
 from pathlib import Path, PurePath
 from random import Random
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from meshnode.errors import InvalidInput
-
-T = TypeVar("T")
 
 
 class _TypeCodec(NamedTuple):
@@ -98,7 +96,7 @@ def stand_ins(value: Any, depth: int = 6) -> Iterator[StandIn]:
             yield from stand_ins(item, depth - 1)
 
 
-def register(kind: type[T], take: Callable[[T], Any], make: Callable[[Any], T], *, name: str | None = None) -> None:
+def register[T](kind: type[T], take: Callable[[T], Any], make: Callable[[Any], T], *, name: str | None = None) -> None:
     """Make a custom type serializable. Call this in the app's module, so that it runs on every node.
 
     Args:

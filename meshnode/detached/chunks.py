@@ -4,12 +4,10 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Iterator
-from typing import TypeAlias, TypeVar
+from typing import TypeAlias
 
 from meshnode.errors import StorageError
 from meshnode.storage.copies import Delta, Part, Section
-
-T = TypeVar("T")
 
 CHUNK_BYTES = 1 << 20  # every chunk but the last is this long, so an offset gives its number
 
@@ -51,7 +49,7 @@ async def required_part(read: Read, number: int) -> bytes:
     return data
 
 
-async def read_in_thread(chunks: Iterator[T]) -> AsyncIterator[T]:
+async def read_in_thread[T](chunks: Iterator[T]) -> AsyncIterator[T]:
     """Iterate over a blocking source without blocking the event loop."""
     while (chunk := await asyncio.to_thread(next, chunks, None)) is not None:
         yield chunk

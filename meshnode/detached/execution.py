@@ -7,7 +7,7 @@ import time
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from contextlib import closing
 from dataclasses import dataclass
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 import msgspec
 from msgspec.structs import replace
@@ -31,8 +31,6 @@ from meshnode.programs.tasks.run_context import run_context
 from meshnode.state.variables import Variables
 from meshnode.storage.copies import Delta, Part
 from meshnode.storage.runs import Checkpoint, Finished, Point, Run, State
-
-T = TypeVar("T")
 
 BATCH_BYTES = 4 << 20
 
@@ -155,7 +153,7 @@ class _ReplicatedRun:
     def close(self) -> None:
         self._is_closed = True
 
-    def _wait(self, work: Coroutine[Any, Any, T]) -> T:
+    def _wait[T](self, work: Coroutine[Any, Any, T]) -> T:
         if self._is_closed:
             work.close()
             raise InvalidInput("this node no longer owns the run")

@@ -59,7 +59,7 @@ class StatusFollower:
         self._live: LiveProgress | None = None
         self._spent: Spent | None = None
 
-    async def statuses(self) -> AsyncGenerator[RunStatus, None]:
+    async def statuses(self) -> AsyncGenerator[RunStatus]:
         """Yield the current status, and then each change. A slow reader gets only the newest."""
         run_id, execution, last = self._record().run_id, None, None
         self._spent = await spent_on(self._mesh, run_id, is_exact=False)

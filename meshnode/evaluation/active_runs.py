@@ -7,7 +7,7 @@ import contextlib
 import time
 from collections import deque
 from collections.abc import Callable, Iterator
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal
 
 import msgspec
 
@@ -23,8 +23,6 @@ KEEP_ENDED_S = 120.0
 MAX_PUBLISHED = 16
 RUNS: Topic[list[dict[str, Any]]] = Topic("mesh.runs", list[dict[str, Any]], is_shared=True)
 _UNBOUNDED_FIELDS = ("nodes", "trials", "instruction_diffs")
-
-P = TypeVar("P", bound=msgspec.Struct)
 
 
 class TrackedEvaluation(msgspec.Struct):
@@ -61,7 +59,7 @@ class ActiveEvaluations:
         self._changed = live.provide(RUNS, read).changed
 
     @contextlib.contextmanager
-    def watch(
+    def watch[P: msgspec.Struct](
         self, program: str, then: Callable[[P], None] | None, kind: str = EVALUATION
     ) -> Iterator[Callable[[P], None]]:
         """Track a run. Yields a progress callback that also forwards to `then`.

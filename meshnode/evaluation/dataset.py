@@ -154,7 +154,7 @@ def packed_pair(given: Mapping[str, Any], index: int) -> tuple[bytes, bytes]:
         example, prediction = (
             b64decode(one) if isinstance(one, str) else pack({**one}) for one in (given["example"], given["prediction"])
         )
-    except (KeyError, TypeError, ValueError):
+    except KeyError, TypeError, ValueError:
         raise InvalidInput(f"example {index}: with `predictions`, give two objects: example and prediction") from None
     return example, prediction
 

@@ -12,7 +12,7 @@ from collections.abc import AsyncIterator, Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
-from typing import Protocol, TypeAlias, TypeVar
+from typing import Protocol, TypeAlias
 
 from meshnode.evaluation.results import EvaluationResult, Row
 from meshnode.evaluation.run_writer import OpenRun
@@ -20,7 +20,6 @@ from meshnode.evaluation.stored_row import to_finished, to_row
 from meshnode.storage.runs import Finished
 from meshnode.storage.trial_rows import TrialRows
 
-T = TypeVar("T")
 Written: TypeAlias = Callable[[Exception | None], None]
 
 AUTOSAVE_EVERY_S = 0.5  # between two writes of an autosaved run, unless many rows are waiting
@@ -129,5 +128,5 @@ class RunJournal:
         finally:
             self._writer = None
 
-    async def _in_thread(self, work: Callable[[], T]) -> T:
+    async def _in_thread[T](self, work: Callable[[], T]) -> T:
         return await asyncio.get_running_loop().run_in_executor(self._thread, work)

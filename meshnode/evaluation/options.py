@@ -36,7 +36,7 @@ class Rule(NamedTuple):
     fits: Callable[[Any], bool]
     wanted: str
 
-    def or_none(self) -> "Rule":
+    def or_none(self) -> Rule:
         """Return a version of this rule that also accepts None."""
         return Rule(lambda given: given is None or self.fits(given), self.wanted)
 

@@ -15,7 +15,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Generator
 from dataclasses import dataclass
-from typing import Literal, TypeAlias, TypeVar
+from typing import Literal, TypeAlias
 
 from meshnode.core.backoff import backoff_delay
 from meshnode.evaluation.failures import is_infrastructure_failure
@@ -79,9 +79,8 @@ class GiveUp:
 
 Stage: TypeAlias = Literal["build", "program", "metric"]
 Action: TypeAlias = Start | Probe | Accept | Pause | GiveUp
-T = TypeVar("T")
 #: Yields whenever it has to wait; `step` continues it.
-_Procedure: TypeAlias = Generator[None, None, T]
+type _Procedure[T] = Generator[None, None, T]
 
 
 @dataclass(slots=True)

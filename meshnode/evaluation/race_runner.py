@@ -8,14 +8,14 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import AsyncGenerator, Callable, Iterator, Mapping, Sequence
+from collections.abc import AsyncGenerator, Callable, Hashable, Iterator, Mapping, Sequence
 from itertools import count, takewhile
 from statistics import fmean
-from typing import Generic, NamedTuple
+from typing import NamedTuple
 
 from meshnode.errors import AppError, BudgetUsedUp
 from meshnode.evaluation.batched import BatchedEvaluation
-from meshnode.evaluation.racing import MIN_BATCH, K, Race
+from meshnode.evaluation.racing import MIN_BATCH, Race
 from meshnode.evaluation.scheduler.eligible_nodes import can_run
 from meshnode.mesh import Mesh
 
@@ -30,13 +30,13 @@ def slots_for(mesh: Mesh, program: str, tags: Mapping[str, str]) -> int:
     return sum(member.slots for member in mesh.members() if can_run(member, program, tags))
 
 
-class _Batch(NamedTuple, Generic[K]):
+class _Batch[K: Hashable](NamedTuple):
     key: K
     rows: int
     lane: int
 
 
-class RaceRunner(Generic[K]):
+class RaceRunner[K: Hashable]:
     """Single-use. Entrants start in their given order.
 
     order: the indexes of the examples, by position in the race. slots: returns the mesh's worker slots.
@@ -72,7 +72,7 @@ class RaceRunner(Generic[K]):
         self._changed = asyncio.Event()
         self._budget_error: BudgetUsedUp | None = None
 
-    async def steps(self) -> AsyncGenerator[None, None]:
+    async def steps(self) -> AsyncGenerator[None]:
         """Run the race, yielding whenever results have arrived. Use it with `aclosing`.
 
         Raises BudgetUsedUp once the rows in flight are stored, or any other error of an evaluation.

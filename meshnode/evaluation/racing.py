@@ -24,9 +24,7 @@ import math
 import random
 from collections.abc import Callable, Collection, Hashable, Iterable, Mapping, Sequence
 from itertools import filterfalse
-from typing import Any, Generic, NamedTuple, TypeAlias, TypeVar
-
-K = TypeVar("K", bound=Hashable)
+from typing import Any, NamedTuple, TypeAlias
 
 FIRST_BATCH = 16
 MIN_BATCH = 8
@@ -114,7 +112,7 @@ def shuffled(size: int, seed: int) -> list[int]:
     return random.Random(f"race {seed}").sample(range(size), size)
 
 
-class Race(Generic[K]):
+class Race[K: Hashable]:
     """The state of one race over `size` examples. Ties go to the earlier key.
 
     dropped: the keys that the rule has dropped, in that order. active: those for which it has last requested more.

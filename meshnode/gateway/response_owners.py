@@ -124,7 +124,7 @@ def _references(call: Call) -> list[str]:
         return [StoredResponseRequest.of(call).id]
     try:
         request = json.loads(call.body)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         raise InvalidInput("the body is not valid JSON") from None
     items = request["input"] if isinstance(request.get("input"), list) else []
     named = [request.get("previous_response_id"), *(item.get("id") for item in items if isinstance(item, dict))]

@@ -8,15 +8,12 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import TypeVar
 
 from consensus.machines.api_keys import ApiKey, ApiKeys
 from meshnode.errors import MeshError
 from meshnode.gateway.authentication import CredentialError
 
 KEY_CHECK_S = 0.05
-
-T = TypeVar("T")
 
 
 class RevocationWatcher:
@@ -27,7 +24,7 @@ class RevocationWatcher:
         self._pending: dict[bytes, set[asyncio.Timeout]] = {}  # by key digest
         self._timer: asyncio.TimerHandle | None = None
 
-    async def until_revoked(self, key: ApiKey, response: Awaitable[T]) -> T:
+    async def until_revoked[T](self, key: ApiKey, response: Awaitable[T]) -> T:
         """Await a response. Raises CredentialError if the key is revoked first."""
         cutoff, pending = asyncio.timeout(None), self._pending.setdefault(key.digest, set())
         pending.add(cutoff)

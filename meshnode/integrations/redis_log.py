@@ -252,8 +252,7 @@ def open_redis(url: StateBackendUrl) -> RedisLog:
 
 
 def _client(server: str) -> Any:
-    # Only the caller knows what is safe to retry. Timeouts are ours too: with its own, redis-py uses
-    # `asyncio.wait_for`, which can swallow a cancellation before Python 3.12.
+    # Only the caller knows what is safe to retry, and how long to wait.
     try:
         client = redis.Redis.from_url(
             server,

@@ -47,7 +47,7 @@ def read_score(option: str, folder: Path, workdir: str, submitted: Project) -> f
     except LookupError:
         numbers = ", ".join(islice(_numeric_fields(document), MAX_SUGGESTED))
         raise InvalidInput(f"{name} has no field {field}{numbers and f' (its numbers include {numbers})'}") from None
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         raise InvalidInput(f"{name} is neither JSON nor JSON Lines") from None
     with suppress(OverflowError):
         if type(value) in (int, float) and math.isfinite(value):

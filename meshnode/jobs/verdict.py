@@ -71,7 +71,7 @@ class JobVerdict:
         self._gateway, state.progress = gateway, replace(self._progress, counts=True, cause="")
         try:
             yield
-        except (BudgetUsedUp, asyncio.CancelledError):  # a user or an administrator has decided this
+        except BudgetUsedUp, asyncio.CancelledError:  # a user or an administrator has decided this
             state.progress.counts = False
             raise
         except InvalidInput as error:  # a limit cannot be enforced, for example without a price

@@ -12,13 +12,12 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator, Sequence
 from concurrent.futures import Future
-from typing import Any, TypeAlias, TypeVar
+from typing import Any, TypeAlias
 
 from meshnode.models import python_api
 from meshnode.models.python_api import Messages
 from meshnode.models.request_types import Backend
 
-T = TypeVar("T")
 #: Runs a coroutine on the model service's event loop, from any thread.
 Submit: TypeAlias = Callable[[Coroutine[Any, Any, Any]], "Future[Any]"]
 POLL_INTERVAL_S = 0.25  # polling interval, because a thread blocked on a lock cannot be interrupted
@@ -45,7 +44,7 @@ class BlockingModels:
         parts = python_api.stream(self._ask, model, messages, **fields)
         return self._async_parts(parts) if _in_a_loop() else self._parts(parts)
 
-    def _run(self, work: Coroutine[Any, Any, T]) -> T | Awaitable[T]:
+    def _run[T](self, work: Coroutine[Any, Any, T]) -> T | Awaitable[T]:
         future = self._submit(work)
         return asyncio.wrap_future(future) if _in_a_loop() else wait_for(future)
 
@@ -81,7 +80,7 @@ def _in_a_loop() -> bool:
     return True
 
 
-def wait_for(future: Future[T]) -> T:
+def wait_for[T](future: Future[T]) -> T:
     """Wait for the future, and cancel it if interrupted."""
     try:
         while True:

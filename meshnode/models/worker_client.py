@@ -13,7 +13,7 @@ from concurrent.futures import Future
 from contextvars import copy_context
 from functools import cache, partial
 from itertools import count
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -36,7 +36,6 @@ from meshnode.models.worker_socket import (
 )
 from meshnode.programs.tasks.observation import TaskObserver, current_observer
 
-T = TypeVar("T")
 _client_lock = threading.Lock()
 _decode = msgspec.msgpack.Decoder(WorkerResponse).decode
 
@@ -253,7 +252,7 @@ def models_of(origin: Origin, observer: TaskObserver | None = None) -> BlockingM
         raise Unreachable("this process is not a node's worker; use node.models or mesh.models")
     client = client_for(path)
 
-    def submit(work: Coroutine[Any, Any, T]) -> Future[T]:
+    def submit[T](work: Coroutine[Any, Any, T]) -> Future[T]:
         context = copy_context()  # the coroutine inherits it
         context.run(current_observer.set, observer)
         return context.run(client.submit, work)

@@ -16,12 +16,10 @@ import math
 import random
 from collections.abc import Callable, Mapping, Sequence
 from itertools import pairwise
-from typing import Any, TypeVar
+from typing import Any
 
 from meshnode.evaluation.racing import FIRST_BATCH, Entrant, Step
 from meshnode.optimization.demo_kinds import MAX_SET_BYTES
-
-T = TypeVar("T")
 
 AUTO = "auto"  # given instead of a number of demos
 TOP = 64
@@ -50,7 +48,7 @@ def usual_sizes(top: int) -> list[int]:
     return [size for size in sizes_for(top) if size == top or size in RUNGS]
 
 
-def longest_list(demos: Sequence[T], size_bytes: Callable[[T], int], runs: Sequence[T] = ()) -> list[T]:
+def longest_list[T](demos: Sequence[T], size_bytes: Callable[[T], int], runs: Sequence[T] = ()) -> list[T]:
     """Return the demos that fit in a prompt, preferring earlier ones; or the first `MIN_TOP` if that is more.
 
     runs: those of the demos that are a teacher's successful runs. They hold each step's context, so the examples on
@@ -68,7 +66,7 @@ def longest_list(demos: Sequence[T], size_bytes: Callable[[T], int], runs: Seque
     return [demos[at] for at in sorted(taken)]
 
 
-def shuffled_rungs(demos: Sequence[T], rng: random.Random) -> list[T]:
+def shuffled_rungs[T](demos: Sequence[T], rng: random.Random) -> list[T]:
     """Shuffle a list between the positions 4, 8, 16 and 32. Each size keeps its demos, but labels no longer cycle."""
     parts = [demos[start:end] for start, end in pairwise((0, 4, 8, 16, 32, len(demos)))]
     return [demo for part in parts for demo in rng.sample(part, len(part))]

@@ -65,8 +65,8 @@ class OptimizationOptions(RunOptions, FileOptions, total=False):
     teacher: Annotated[str | None, TEACHER]
     options: Mapping[str, Any]
     max_trials: Annotated[int, INTEGER]
-    train: "Examples | None"
-    test: "Examples | None"
+    train: Examples | None
+    test: Examples | None
     test_share: Annotated[float, NUMBER]
     race: Annotated[bool, FLAG]
     max_demos: Annotated[int | Literal["auto"] | None, DEMO_COUNT.or_none()]

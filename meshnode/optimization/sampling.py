@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
-from typing import NamedTuple, TypeVar, cast
+from typing import NamedTuple, cast
 
 import msgspec
 
@@ -17,8 +17,6 @@ from meshnode.evaluation.racing import MIN_BATCH
 from meshnode.evaluation.run_writer import OpenRun
 from meshnode.optimization.held_out import MIN_TEST
 from meshnode.programs.tasks.run_context import current_run
-
-T = TypeVar("T")
 
 AFFORDABLE = "affordable_runs"  # the stored metric
 TEACHER_RUNS = "affordable_teacher_runs"  # likewise
@@ -78,7 +76,7 @@ class JobBudget:
         """Return the dollars that are left now; None if no job's budget applies."""
         return cast("float | None", await self._first("budget", None))
 
-    async def size(self, chosen: T, name: str = "size") -> T:
+    async def size[T](self, chosen: T, name: str = "size") -> T:
         """Return the size that an earlier attempt chose, or else store this one."""
         return chosen if (stored := await self._first(name, chosen)) is None else cast("T", stored)
 

@@ -8,11 +8,8 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Callable, Iterable
-from typing import TypeVar
 
 import msgspec
-
-T = TypeVar("T")
 
 MAX_SPARE = 8  # successful runs beyond those of one prompt, so that the search has a choice
 MAX_MISSES = 48  # runs that yield no demo
@@ -32,7 +29,7 @@ class DemoMix(msgspec.Struct, frozen=True):
         """The most demos in a prompt."""
         return max(self.bootstrapped, self.labeled)
 
-    def limit(self, demos: Iterable[T], is_run: Callable[[T], bool], example_of: Callable[[T], T | None]) -> list[T]:
+    def limit[T](self, demos: Iterable[T], is_run: Callable[[T], bool], example_of: Callable[[T], T | None]) -> list[T]:
         """Return the demos within the limits, the runs first. A run too many is replaced by its labeled example."""
         runs: list[T] = []
         examples: list[T] = []

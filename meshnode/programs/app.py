@@ -33,7 +33,7 @@ from collections.abc import Callable, Mapping
 from concurrent.futures import Future
 from pathlib import Path
 from types import MappingProxyType
-from typing import Any, Literal, TypeAlias, TypeVar, cast, get_args
+from typing import Any, Literal, TypeAlias, cast, get_args
 
 from meshnode.errors import AppError
 from meshnode.programs.app_import import ignore_signal_handlers, load_module
@@ -42,9 +42,6 @@ from meshnode.programs.roles import Ecosystem, Group, builders_of, group_of, lea
 from meshnode.programs.tasks.timeouts import ProgramTimeouts
 from meshnode.programs.tools import Tool
 from meshnode.state.variable_declarations import Variable, declare
-
-F = TypeVar("F", bound=Callable[..., Any])
-T = TypeVar("T")
 
 Keeps: TypeAlias = Literal["nothing", "caller", "worker"]
 KEEPS: tuple[Keeps, ...] = get_args(Keeps)
@@ -94,7 +91,7 @@ class App:
         self._loaded_from: str | None = None
         self._name: str | None = None  # the name of the notebook variable that holds the app
 
-    def program(
+    def program[F: Callable[..., Any]](
         self,
         name: str,
         *,
@@ -140,24 +137,24 @@ class App:
         self._repeatable[name] = repeatable
         return declare
 
-    def handler(self, name: str) -> Callable[[F], F]:
+    def handler[F: Callable[..., Any]](self, name: str) -> Callable[[F], F]:
         """Declare an `async (args, context)` handler for `node.call`. It runs on the node's loop and must not block."""
         if isinstance(name, str) and name.startswith("mesh."):
             raise AppError(f"handler {name!r}: names that begin with 'mesh.' are reserved; choose another")
         return self._declare("handler", name, self._handlers, arguments=2)
 
-    def on_event(self, name: str) -> Callable[[F], F]:
+    def on_event[F: Callable[..., Any]](self, name: str) -> Callable[[F], F]:
         """Declare a listener for `node.events.send(name, payload)` of any node: `(payload, context)`, plain or async.
 
         It runs on the node's loop and never blocks.
         """
         return self._declare("on_event", name, self._event_listeners, arguments=2)
 
-    def on_query(self, name: str) -> Callable[[F], F]:
+    def on_query[F: Callable[..., Any]](self, name: str) -> Callable[[F], F]:
         """Declare a `(payload, context)` responder for `node.events.query`. Returning None sends no response."""
         return self._declare("on_query", name, self._query_listeners, arguments=2)
 
-    def metric(self, name: str, *, labels: Labels | None = None) -> Callable[[F], F]:
+    def metric[F: Callable[..., Any]](self, name: str, *, labels: Labels | None = None) -> Callable[[F], F]:
         """Declare a metric with DSPy's signature: `(example, prediction, trace=None) -> float | bool`.
 
         Args:
@@ -187,7 +184,7 @@ class App:
 
         return take
 
-    def tool(self, function: F) -> F:
+    def tool[F: Callable[..., Any]](self, function: F) -> F:
         """Declare a tool under the function's own name; its schema comes from its signature and docstring."""
         if not callable(function):
             raise AppError("@app.tool decorates a function; write it without parentheses")
@@ -195,7 +192,7 @@ class App:
         self._add("tool", declared.name, self._tools, declared)
         return function
 
-    def lm(self, builder: F) -> F:
+    def lm[F: Callable[..., Any]](self, builder: F) -> F:
         """Declare the app's language model by its builder: a function without arguments that each worker calls once."""
         if self._lm is not None and not self.is_interactive:
             raise AppError(
@@ -205,7 +202,7 @@ class App:
         self._lm = builder
         return builder
 
-    def variable(
+    def variable[T](
         self,
         name: str,
         type: type[T] | str,  # noqa: A002 - the public surface names it so
@@ -345,7 +342,9 @@ class App:
         file = getattr(module, "__file__", None)
         return f"{Path(file).resolve()}:{attribute}" if file and Path(file).is_file() else None
 
-    def _declare(self, kind: str, name: str, known: dict[str, Any], *, arguments: int) -> Callable[[F], F]:
+    def _declare[F: Callable[..., Any]](
+        self, kind: str, name: str, known: dict[str, Any], *, arguments: int
+    ) -> Callable[[F], F]:
         if not isinstance(name, str):
             raise AppError(f'@app.{kind} needs a name; write @app.{kind}("{getattr(name, "__name__", "name")}")')
 
@@ -383,11 +382,13 @@ class App:
         found = names.get(self._name or "")
         return found if isinstance(found, App) else self
 
-    def _newest(self, own: dict[str, T], of: Callable[[App], dict[str, T]]) -> Mapping[str, T]:
+    def _newest[T](self, own: dict[str, T], of: Callable[[App], dict[str, T]]) -> Mapping[str, T]:
         successor = self._successor()
         return MappingProxyType(own if successor is self else {**own, **of(successor)})
 
-    def _latest_callbacks(self, own: dict[str, F], of: Callable[[App], dict[str, F]]) -> Mapping[str, F]:
+    def _latest_callbacks[F: Callable[..., Any]](
+        self, own: dict[str, F], of: Callable[[App], dict[str, F]]
+    ) -> Mapping[str, F]:
         """Return callbacks that resolve to the latest declaration at call time."""
         if not self.is_interactive:
             return MappingProxyType(own)
@@ -487,7 +488,7 @@ def _check_signature(kind: str, name: str, function: Callable[..., Any], argumen
         raise AppError(f"{kind} {name!r}: declare a function, not a {type(function).__name__}")
     try:
         signature = inspect.signature(function)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return  # a builtin without a signature
     try:
         signature.bind(*[None] * arguments)

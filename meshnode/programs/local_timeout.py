@@ -7,20 +7,17 @@ import threading
 from collections.abc import Awaitable, Callable
 from concurrent.futures import Future
 from contextvars import copy_context
-from typing import TypeVar
 
 from meshnode.core.runtime.thread_interrupt import raise_in_thread
 from meshnode.programs.app import App
 from meshnode.programs.tasks.timeouts import UNDECLARED, run_timeout_error
-
-T = TypeVar("T")
 
 
 class _Abandoned(SystemExit):
     """Raised in an abandoned program. A SystemExit, so that its thread exits silently."""
 
 
-def run_in_time(app: App | None, program: str, run: Callable[[], T]) -> T:
+def run_in_time[T](app: App | None, program: str, run: Callable[[], T]) -> T:
     """Call `run()`, in a separate thread if the program has a timeout. Raises MeshTimeout."""
     declared = UNDECLARED if app is None else app.time_limits.get(program, UNDECLARED)
     if declared.timeout_s is None:
@@ -46,7 +43,7 @@ def run_in_time(app: App | None, program: str, run: Callable[[], T]) -> T:
         raise
 
 
-async def await_in_time(app: App | None, program: str, run: Awaitable[T]) -> T:
+async def await_in_time[T](app: App | None, program: str, run: Awaitable[T]) -> T:
     """Await `run` within the program's timeout. Raises MeshTimeout."""
     declared = UNDECLARED if app is None else app.time_limits.get(program, UNDECLARED)
     limit = asyncio.timeout(declared.timeout_s)

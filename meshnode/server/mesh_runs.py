@@ -196,7 +196,7 @@ class MeshRuns:
             return IdentifiedRun(run_id, "detached", record)
         try:
             response = await self._query_any("records", {"run": run_id}, "")
-        except (InvalidInput, Unreachable):
+        except InvalidInput, Unreachable:
             return IdentifiedRun(run_id, None)
         run = msgspec.json.decode(response, type=Run)
         if not run.settings.get("detached") or run.settings.get(MESH) != self._node.ready["mesh_id"]:

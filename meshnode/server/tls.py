@@ -60,7 +60,7 @@ def _expires(certificate: bytes) -> float:
 
     try:
         return x509.load_der_x509_certificate(certificate).not_valid_after_utc.timestamp()
-    except (ValueError, x509.InvalidVersion):  # OpenSSL, which serves it, is more lenient
+    except ValueError, x509.InvalidVersion:  # OpenSSL, which serves it, is more lenient
         return _NEVER
 
 

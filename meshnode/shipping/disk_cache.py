@@ -17,14 +17,12 @@ import os
 import shutil
 from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
-from typing import IO, TypeVar
+from typing import IO
 
 from channels import forks
 from meshnode.core.host.atomic_files import write_atomic
 from meshnode.core.host.disk_reserve import is_nearly_full
 from meshnode.core.host.private_files import private_opener
-
-T = TypeVar("T")
 
 _POLL_S = 0.05
 
@@ -82,7 +80,7 @@ class DiskCache:
             marker = lock.with_suffix(".size")
             try:
                 complete.append((marker.stat().st_mtime_ns, int(marker.read_bytes()), lock.stem))
-            except (OSError, ValueError):
+            except OSError, ValueError:
                 self._evict(lock.stem, only_incomplete=True)
         total = sum(size for _, size, _ in complete)
         for _, size, name in sorted(complete):
@@ -118,7 +116,7 @@ class DiskCache:
             return file
 
 
-async def run_to_completion(function: Callable[[], T]) -> T:
+async def run_to_completion[T](function: Callable[[], T]) -> T:
     """Call a function in a thread. Cancellation waits for it, so that it never writes after its locks are released."""
     future = asyncio.get_running_loop().run_in_executor(None, function)
     try:

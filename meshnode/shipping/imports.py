@@ -14,7 +14,6 @@ from dataclasses import dataclass, field
 from enum import IntEnum
 from pathlib import Path
 
-from meshnode.core.python_source import parse_source
 from meshnode.core.text.text_files import read_leniently
 
 MAX_SOURCE_BYTES = 4 << 20
@@ -76,11 +75,11 @@ def _parse(file: Path) -> list[ast.stmt]:
     """Parse a file. Of one with magics or a newer Python's syntax, parse the import lines, as if in a branch."""
     source = read_source(file)
     with warnings.catch_warnings(action="ignore"), suppress(SyntaxError, ValueError, RecursionError, MemoryError):
-        return parse_source(source).body
+        return ast.parse(source).body
     statements = []
     for line in _STATEMENT.findall(source):
         with suppress(SyntaxError):
-            statements += parse_source(f"if True: {line}").body
+            statements += ast.parse(f"if True: {line}").body
     return statements
 
 

@@ -184,6 +184,7 @@ def _write_meshnode_wheel(folder: Path, *, with_dependencies: bool) -> Path:
     """with_dependencies: false if the node's own copies can be used, because the Python version is the same."""
     own = importlib.metadata.distribution("meshnode")
     metadata = ["Metadata-Version: 2.1", "Name: meshnode", f"Version: {own.version}"]
+    metadata.append(f"Requires-Python: {own.metadata['Requires-Python']}")
     metadata += [f"Provides-Extra: {name}" for name in own.metadata.get_all("Provides-Extra", [])]
     metadata += [f"Requires-Dist: {one}" for one in own.requires or () if with_dependencies or "extra ==" in one]
     files = {

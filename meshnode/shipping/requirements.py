@@ -142,7 +142,7 @@ def _add_active_environment(needs: Requirements, active: ActiveEnvironment) -> N
         *(() if needs.is_declared else active.packages),
     ):
         needs.extra.append("meshnode")
-    allowed = needs.allowed_pythons & (">=3.11" if "meshnode" in needs.extra else ">=3.8")
+    allowed = needs.allowed_pythons & f">=3.{_oldest_minor(needs)}"
     if not allowed.contains(active.python):
         needs.warnings.append(f"your Python {active.minor} is not used, because the job needs {allowed}")
         return
@@ -277,7 +277,7 @@ def _add_python_version(needs: Requirements, folders: list[Path]) -> None:
     if match is None or int(match[2]) == sys.version_info.minor:
         return
     has_packages = needs.is_declared or needs.active is not None
-    if has_packages and int(match[2]) >= (11 if "meshnode" in needs.extra else 8):
+    if has_packages and int(match[2]) >= _oldest_minor(needs):
         needs.preferred_python = match[1]
     else:
         why = "is too old" if has_packages else "needs a list of packages, such as requirements.txt"
@@ -397,6 +397,11 @@ def _add_sources(needs: Requirements, settings: dict[str, Any], base: Path) -> N
                 _add_package(needs, member, is_editable=True)
     for place in options.get("find-links", []):
         _add_path(needs, base / place)
+
+
+def _oldest_minor(needs: Requirements) -> int:
+    """Return the oldest Python 3 that can run a job: meshnode's, or else that of the job's startup modules."""
+    return 15 if "meshnode" in needs.extra else 8
 
 
 def _add_python(needs: Requirements, versions: str | None) -> None:

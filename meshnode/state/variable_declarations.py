@@ -13,12 +13,10 @@ from contextvars import ContextVar
 from dataclasses import dataclass, field
 from functools import lru_cache
 from types import MappingProxyType
-from typing import Any, Generic, Literal, TypeAlias, TypeVar
+from typing import Any, Literal, TypeAlias
 
 from meshnode.errors import AppError, InvalidInput, NoLeader
 from meshnode.state.json_values import for_reader, to_stored
-
-T = TypeVar("T")
 
 Kind: TypeAlias = Literal["float", "int", "bool", "str", "choice", "module", "dict", "list"]
 _KINDS: Mapping[Any, Kind] = {
@@ -111,7 +109,7 @@ def _job_values(encoded: str) -> Mapping[str, Any]:
 
 
 @dataclass(frozen=True, slots=True)
-class Variable(Generic[T]):
+class Variable[T]:
     """A declared variable.
 
     ge, le: the smallest and the largest number that is allowed. choices: all values that are allowed.
@@ -173,7 +171,7 @@ class Variable(Generic[T]):
         return value
 
 
-def declare(
+def declare[T](
     name: str,
     kind: Any,
     initial: T,

@@ -24,7 +24,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from functools import lru_cache
 from pathlib import Path
-from typing import Any, BinaryIO, NamedTuple, TypeVar
+from typing import Any, BinaryIO, NamedTuple
 
 import msgspec
 
@@ -53,8 +53,6 @@ from meshnode.storage.runs import (
     one_per_index,
     page_indexes,
 )
-
-T = TypeVar("T")
 
 _TAIL_BYTES = 4096
 
@@ -336,7 +334,7 @@ class FileRuns(Runs):
             raise _storage_error(file, error) from None
 
 
-def _lines(file: Path, kind: type[T], start: int = 0) -> Iterator[tuple[int, int, T]]:
+def _lines[T](file: Path, kind: type[T], start: int = 0) -> Iterator[tuple[int, int, T]]:
     """Yield (offset, next offset, record) for each complete line from `start` on."""
     try:
         with file.open("rb") as opened:

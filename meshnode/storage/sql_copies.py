@@ -8,7 +8,6 @@ from __future__ import annotations
 import secrets
 from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import partial
-from typing import TypeVar
 
 import msgspec
 import sqlalchemy as sa
@@ -22,8 +21,6 @@ from meshnode.storage.copies import PRUNED, Delta, Part, Section, StoreInfo
 from meshnode.storage.runs import MAX_INDEX, Checkpoint, Finished, one_per_index, page_indexes
 from meshnode.storage.sql_engines import is_forbidden
 from meshnode.storage.sql_tables import create_missing
-
-T = TypeVar("T")
 
 _identity = sa.Table("meshnode_store", sa.MetaData(), sa.Column("id", sa.String(32), primary_key=True))
 _ADVANCE_FENCE = sa.text("UPDATE meshnode_fences SET fence = :token WHERE run_id = :run AND fence <= :token")
@@ -160,7 +157,7 @@ class SqlCopies(sql.SqlRuns):
             return Delta(parts=self._run(partial(self._read_parts, run_id, after, max_parts)))
         return Delta(rows=self.load_page(run_id, after, MAX_INDEX, None))
 
-    def summarize(
+    def summarize[T](
         self,
         run_ids: Sequence[str],
         numbers: Sequence[int],

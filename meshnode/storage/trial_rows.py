@@ -6,13 +6,10 @@ A store numbers all rows of a run in one sequence, in which trial n starts at n 
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence
-from typing import TypeVar
 
 from msgspec.structs import replace
 
 from meshnode.storage.runs import MAX_INDEX, PAGE_ROWS, Finished, Run, RunReader, RunWriter, Scored, load_page
-
-Indexed = TypeVar("Indexed", Finished, Scored)
 
 SPAN = 1 << 32  # maximum rows per trial
 TEST_TRIALS = 500_000  # the held-out rows of an optimization's trial n are stored as trial TEST_TRIALS + n
@@ -84,5 +81,5 @@ class TrialRows:
         placed = [replace(row, index=self._first + row.index) for row in rows] if self._first else list(rows)
         store.add_finished(self._run_id, placed)
 
-    def _from_store(self, row: Indexed) -> Indexed:
+    def _from_store[Indexed: (Finished, Scored)](self, row: Indexed) -> Indexed:
         return replace(row, index=row.index - self._first) if self._first else row

@@ -17,7 +17,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from types import ModuleType
 
-from meshnode.core.python_source import is_library, parse_source
+from meshnode.core.python_source import is_library
 from meshnode.programs.app_import import MAIN_AGAIN
 
 _OWN_PACKAGES = ("meshnode", "channels", "consensus", "__main__")  # the last is the worker's own module
@@ -49,8 +49,8 @@ def is_user_code(name: str, module: ModuleType | None) -> bool:
 def _imported_by(path: Path) -> set[str]:
     """Return the packages that a source file imports, including lazy imports."""
     try:
-        tree = parse_source(path.read_bytes())
-    except (OSError, SyntaxError, ValueError):  # it was changed since it was loaded
+        tree = ast.parse(path.read_bytes())
+    except OSError, SyntaxError, ValueError:  # it was changed since it was loaded
         return set()
     names = []
     for node in ast.walk(tree):

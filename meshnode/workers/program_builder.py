@@ -309,7 +309,7 @@ def _takes_state(instance: Any) -> bool:
         parameters = inspect.signature(
             instance.forward if has_life_cycle(instance) or not callable(instance) else instance
         ).parameters
-    except (TypeError, ValueError, AttributeError):  # a builtin without a signature, or not callable
+    except TypeError, ValueError, AttributeError:  # a builtin without a signature, or not callable
         return False
     state = parameters.get("state")
     return state is not None and state.kind is not inspect.Parameter.POSITIONAL_ONLY
@@ -345,7 +345,7 @@ def _invoker(function: Callable[..., Any]) -> Callable[[Callable[..., Any], Any,
     """Return an invoker that passes the session only if the signature accepts it."""
     try:
         parameters = inspect.signature(function).parameters
-    except (TypeError, ValueError):  # a builtin without a signature
+    except TypeError, ValueError:  # a builtin without a signature
         return lambda function, inputs, _session: function(inputs)
     kinds = [parameter.kind for parameter in parameters.values()]
     positional = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD)

@@ -69,5 +69,5 @@ def test_demo_survives_a_killed_coordinator_and_cleans_up(written: Path, place: 
 def environment_of(process: psutil.Process) -> dict[str, str]:
     try:
         return process.environ()
-    except (psutil.AccessDenied, psutil.NoSuchProcess, psutil.ZombieProcess):
+    except psutil.AccessDenied, psutil.NoSuchProcess, psutil.ZombieProcess:
         return {}

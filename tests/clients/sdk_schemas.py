@@ -6,14 +6,14 @@ import json
 import types
 from collections.abc import Mapping
 from functools import cache
-from typing import Any, Literal, Union, get_args, get_origin
+from typing import Any, Literal, Union, get_args, get_origin, get_type_hints
 
 from anthropic.types import message_create_params as stable_message_params
 from anthropic.types.beta import message_create_params
 from google.genai import types as google
 from openai.types.chat import completion_create_params
 from openai.types.responses import response_create_params
-from typing_extensions import get_type_hints, is_typeddict
+from typing_extensions import is_typeddict
 
 _hints = cache(get_type_hints)
 #: Accepted by servers although the SDKs omit them: extensions of compatible servers, and options of older models.

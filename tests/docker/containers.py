@@ -64,7 +64,7 @@ class Node:
             response = connection.getresponse()
             content = response.read()
             return json.loads(content) if response.status == 200 else None
-        except (OSError, http.client.HTTPException):
+        except OSError, http.client.HTTPException:
             return None
         finally:
             connection.close()

@@ -109,7 +109,7 @@ async def writing(write: Callable[[int], Awaitable[Any]]) -> AsyncIterator[list[
             number += 1
             try:
                 await write(number)
-            except (meshnode.NoLeader, meshnode.OutcomeUnknown):
+            except meshnode.NoLeader, meshnode.OutcomeUnknown:
                 continue
             acknowledged.append(number)
 

@@ -81,7 +81,7 @@ def works_here() -> bool:
     """Return whether the system has pidfds, which the server needs."""
     try:
         os.close(os.pidfd_open(os.getpid()))
-    except (AttributeError, OSError):
+    except AttributeError, OSError:
         return False
     return True
 

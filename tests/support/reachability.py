@@ -18,7 +18,7 @@ async def request(node: meshnode.Node, peer: meshnode.Node, channel: Any) -> Non
                 await components_of(node).channels[channel].request(peer.node_id, "", b"", timeout_s=5)
             except meshnode.UnknownMethod:
                 return
-            except (meshnode.Unreachable, meshnode.MeshTimeout):
+            except meshnode.Unreachable, meshnode.MeshTimeout:
                 await asyncio.sleep(0.05)
             else:
                 return

@@ -8,14 +8,12 @@ import warnings
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any
 
 import click
 
 from meshnode.cli.common.output import print_status
 from meshnode.cli.common.warning_output import input_warnings, print_warning, warn_of_input
-
-_Command = TypeVar("_Command", bound=Callable[..., Any])
 
 data_argument = click.argument("data", metavar="DATA…", nargs=-1, required=True)
 _map_option = click.option(
@@ -48,7 +46,7 @@ _encoding_option = click.option(
 )
 
 
-def data_options(command: _Command) -> _Command:
+def data_options[Command: Callable[..., Any]](command: Command) -> Command:
     """Add --map, which the command receives as `columns`, and the options that `precheck_files` applies."""
     return _map_option(_no_header_option(_encoding_option(command)))
 

@@ -6,7 +6,7 @@ import re
 import time
 from collections.abc import Callable, Iterable
 from datetime import datetime
-from typing import Any, TypeVar
+from typing import Any
 
 import click
 
@@ -14,7 +14,6 @@ _DURATION = re.compile(r"(\d+(?:\.\d+)?)\s*([smhdw])")
 _UNITS_S = {"s": 1, "m": 60, "h": 3600, "d": 86_400, "w": 7 * 86_400}
 _OPTION = re.compile(r"--?[a-z][\w-]*(=.*)?", re.IGNORECASE | re.DOTALL)
 
-C = TypeVar("C", bound=Callable[..., Any])
 
 json_option = click.option("--json", "as_json", is_flag=True, help="Print one JSON value on stdout.")
 runs_option = click.option(
@@ -22,7 +21,7 @@ runs_option = click.option(
 )
 
 
-def budget_option(*names: str, description: str) -> Callable[[C], C]:
+def budget_option[C: Callable[..., Any]](*names: str, description: str) -> Callable[[C], C]:
     """Return `--budget-usd`. names: its aliases and parameter name."""
     return click.option("--budget-usd", *names, metavar="USD", type=float, callback=_check_budget, help=description)
 

@@ -119,7 +119,7 @@ class TableOutput:
                     both = [pyarrow.schema({name: kind}) for kind in (types[name], pyarrow.array(batch[name]).type)]
                     merged = pyarrow.unify_schemas(both, promote_options="permissive")
                     types[name] = pyarrow.array(batch[name], merged.types[0]).type
-                except (pyarrow.ArrowException, OverflowError, UnicodeError):
+                except pyarrow.ArrowException, OverflowError, UnicodeError:
                     as_text.add(name)
         as_text.update(name for name, kind in types.items() if "struct<>" in str(kind))  # Parquet has no empty struct
         schema = pyarrow.schema(types | dict.fromkeys(as_text, pyarrow.string()))

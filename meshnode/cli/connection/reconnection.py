@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import time
 from collections.abc import Callable, Iterable, Iterator
-from typing import TypeVar
 
 from meshnode.cli.common.output import print_status
 from meshnode.cli.connection.mesh_connection import MeshConnection
@@ -15,8 +14,6 @@ from meshnode.recovery import Reason
 
 RECONNECT_S = 60.0
 RETRY_S = 1.0
-
-T = TypeVar("T")
 
 
 def pause_before_retry(connection: MeshConnection, error: Exception, last_contact_at: float) -> None:
@@ -31,7 +28,7 @@ def pause_before_retry(connection: MeshConnection, error: Exception, last_contac
     time.sleep(RETRY_S)
 
 
-def across_restarts(
+def across_restarts[T](
     connection: MeshConnection, read: Callable[[LocalNode], Iterable[T | None]], *, caveat: str = ""
 ) -> Iterator[T]:
     """Yield the items of an endless stream, calling `read` again whenever it breaks. An item of None is a keepalive.

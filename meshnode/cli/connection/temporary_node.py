@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
 from contextlib import asynccontextmanager, contextmanager
-from typing import Any, TypeVar
+from typing import Any
 
 from meshnode.cli.common.output import print_status
 from meshnode.cli.common.warning_output import input_warnings, print_warning
@@ -22,8 +22,6 @@ from meshnode.core.runtime.event_loop import run
 from meshnode.node import Node
 from meshnode.node.blocking.host_settings import without_host_settings
 from meshnode.node.blocking.join_progress import report_join_progress
-
-T = TypeVar("T")
 
 
 def temporary_node_config(given: Mapping[str, Any], defaults: Mapping[str, Any] | None = None) -> Config:
@@ -41,7 +39,7 @@ def temporary_node_config(given: Mapping[str, Any], defaults: Mapping[str, Any] 
     return without_host_settings(config, given)
 
 
-def run_on_temporary_node(config: Config, work: Callable[[Node], Awaitable[T]]) -> T:
+def run_on_temporary_node[T](config: Config, work: Callable[[Node], Awaitable[T]]) -> T:
     """Start a node, run `work` on its event loop in this thread, and stop it."""
 
     async def main() -> T:

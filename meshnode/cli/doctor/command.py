@@ -11,7 +11,7 @@ from contextlib import suppress
 from dataclasses import replace
 from itertools import chain
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import click
 
@@ -38,8 +38,6 @@ if TYPE_CHECKING:
     from meshnode.cli.doctor.keys import NodeKeys
     from meshnode.core.host.node_registry import LocalNode
 
-T = TypeVar("T")
-R = TypeVar("R")
 
 PROBE_TIMEOUT_S = 2.0
 REFUSED = os.strerror(errno.ECONNREFUSED).lower()
@@ -511,7 +509,7 @@ def _resolve(host: str) -> list[str] | str:
     return sorted({str(info[4][0]) for info in infos})
 
 
-def _map_concurrently(probe: Callable[[T], R], targets: Iterable[T]) -> list[R]:
+def _map_concurrently[T, R](probe: Callable[[T], R], targets: Iterable[T]) -> list[R]:
     """Map a probe over targets concurrently, preserving order, so that timeouts overlap."""
     from concurrent.futures import ThreadPoolExecutor
 

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import cache
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import click
 import msgspec
@@ -43,8 +43,6 @@ from meshnode.programs.app import load_app
 from meshnode.recovery import Reason
 from meshnode.storage import default_url
 from meshnode.workers.deploy.version_check import warn_of_version_mismatch
-
-T = TypeVar("T")
 
 
 class InProcessProgramClient(ProgramClient):
@@ -193,7 +191,7 @@ class InProcessProgramClient(ProgramClient):
                 config, load_error = config.model_copy(update={"app": None}), error
         return run_on_temporary_node(config, submit)
 
-    def _run(self, program: str, work: Callable[[Node], Awaitable[T]]) -> T:
+    def _run[T](self, program: str, work: Callable[[Node], Awaitable[T]]) -> T:
         """Run `work` on a temporary node. Warns if hosts will run their version of the program instead of the app's."""
 
         async def checked(node: Node) -> T:

@@ -18,7 +18,7 @@ def run_once(program: str, text: str, options: dict[str, Any], node: MeshConnect
 
     try:
         inputs = STRICT.decode(sys.stdin.read() if text == "-" else text)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         inputs = None
     if not isinstance(inputs, dict):
         raise click.BadParameter("""expected a JSON object, such as '{"question": "Why?"}'""", param_hint="--input")

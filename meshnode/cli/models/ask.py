@@ -82,7 +82,7 @@ def _shares_stderr() -> bool:
     """Return whether stdout and stderr share a terminal or file."""
     try:
         return sys.stdout.isatty() or os.path.sameopenfile(sys.stdout.fileno(), sys.stderr.fileno())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return False
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import shlex
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -17,16 +17,14 @@ from meshnode.core.text.money import dollars, dollars_spent, explain_unconfirmed
 if TYPE_CHECKING:
     from meshnode.cli.evaluate.execution import ProgramClient
 
-F = TypeVar("F", bound=Callable[..., Any])
 
-
-def notify_option(command: F) -> F:
+def notify_option[F: Callable[..., Any]](command: F) -> F:
     """Add --notify."""
     what = "Post to this webhook when the detached run ends, pauses or has waited ten minutes."
     return click.option("--notify", metavar="URL", help=what)(command)
 
 
-def detach_options(command: F) -> F:
+def detach_options[F: Callable[..., Any]](command: F) -> F:
     """Add --detach, --name and --notify."""
     command = notify_option(command)
     command = click.option("--name", metavar="NAME", help="A name for the run, to use instead of its id.")(command)

@@ -95,7 +95,7 @@ def readable(line: str) -> str:
                 details = "".join(f" {name}={json.dumps(value, ensure_ascii=False)}" for name, value in fields.items())
                 message = " ".join(str(event).splitlines())
                 return f"{timestamp[:19]}Z {level:<7} {message}{details}{traceback}"
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         pass
     return line
 

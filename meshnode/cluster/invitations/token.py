@@ -46,6 +46,6 @@ def parse_token(text: str) -> Token:
         split_address(token.address)
         if token.encode() == compact:
             return token
-    except (ValueError, ConfigError):
+    except ValueError, ConfigError:
         pass
     raise ConfigError("the token is mistyped or incomplete; copy the whole line that `meshnode invite` printed")

@@ -6,13 +6,13 @@ from collections.abc import Awaitable, Callable
 from typing import NamedTuple, Protocol
 
 from meshnode.cluster.membership.messages import Record
-from meshnode.mesh import Member, R, Request
+from meshnode.mesh import Member, Request
 
 
 class PeerRequester(Protocol):
     """A function that sends a request to a peer, such as `Dispatch.request`."""
 
-    def __call__(self, peer: str, message: Request[R], *, timeout_s: float) -> Awaitable[R]:
+    def __call__[R](self, peer: str, message: Request[R], *, timeout_s: float) -> Awaitable[R]:
         """Send a request and await the response. Raises MeshError."""
         ...
 

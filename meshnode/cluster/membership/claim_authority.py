@@ -8,11 +8,9 @@ The core verifies a claim after the cheap checks (duplicate, superseded) and bef
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from meshnode.cluster.membership.messages import Claim, Revoked
-
-C = TypeVar("C", bound=Claim)
 
 
 class ClaimAuthority(Protocol):
@@ -23,7 +21,7 @@ class ClaimAuthority(Protocol):
         """All verified revocations by node id, including those of nodes that are not in the member table."""
         ...
 
-    def sign(self, claim: C) -> C:
+    def sign[C: Claim](self, claim: C) -> C:
         """Return the claim signed by this node."""
         ...
 
@@ -40,7 +38,7 @@ class UnsignedAuthority:
         """Empty: there is no certificate authority."""
         return {}
 
-    def sign(self, claim: C) -> C:
+    def sign[C: Claim](self, claim: C) -> C:
         """Return the claim unchanged."""
         return claim
 

@@ -231,7 +231,7 @@ class SeedJoiner(msgspec.Struct):
         for address in (seed, decoded.record.address):
             try:
                 hosts.append({ip[0] for ip in await self.carrier.resolve(address)})
-            except (OSError, ConfigError):
+            except OSError, ConfigError:
                 hosts.append(set())
         return None if hosts[0] & hosts[1] else decoded.record.address
 
@@ -441,7 +441,7 @@ def _reachable(contact: SeedContact, attempts: Sequence[SocketAddress]) -> SeedC
         decoded = decode_update(contact.response.alive)
         host = split_address(decoded.record.address)[0] if isinstance(decoded, Alive) else ""
         is_loopback = ipaddress.ip_address(host).is_loopback
-    except (msgspec.MsgspecError, ConfigError, ValueError):
+    except msgspec.MsgspecError, ConfigError, ValueError:
         return contact  # a host name, or malformed data that `read_answer` rejects
     if is_loopback and not contact.over_tcp and not any(_is_loopback(address) for address in attempts):
         message = f"the seed advertises the loopback address {host}; {start_with('--advertise HOST')}"

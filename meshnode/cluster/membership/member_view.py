@@ -16,7 +16,7 @@ from collections.abc import Callable
 import msgspec
 
 from meshnode.cluster.membership.broadcast_queue import Broadcasts
-from meshnode.cluster.membership.claim_authority import C, ClaimAuthority
+from meshnode.cluster.membership.claim_authority import ClaimAuthority
 from meshnode.cluster.membership.effects import Changed, Effect, Expelled, MemberRemoved, Send, UserEventReceived
 from meshnode.cluster.membership.local_health import LocalHealth
 from meshnode.cluster.membership.member_table import MemberEntry, MemberTable, supersedes
@@ -25,6 +25,7 @@ from meshnode.cluster.membership.messages import (
     RECORD_BYTES,
     REVOKED,
     Alive,
+    Claim,
     Dead,
     Entry,
     Gossip,
@@ -183,7 +184,7 @@ class MemberView:
             return (report[0],)
         return (known.claim,) if known.claim and (self._settings.buddies or known.state == "dead") else ()
 
-    def sign(self, claim: C) -> C:
+    def sign[C: Claim](self, claim: C) -> C:
         """Sign a claim made by this node."""
         return self._authority.sign(claim)
 

@@ -219,7 +219,7 @@ class Membership:
         joining.has_key = not isinstance(self._envelope, PlainEnvelope)
         try:
             entered = bool(addresses) and await joining.join(addresses, timeout_s)
-        except (JoinError, IdentityInUse):
+        except JoinError, IdentityInUse:
             if not self._conflict:
                 raise
         finally:

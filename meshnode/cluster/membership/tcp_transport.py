@@ -112,7 +112,7 @@ class TcpTransport:
         try:
             async with asyncio.timeout(_CONNECT_S):
                 reader, writer = await asyncio.open_connection(host, port)
-        except (OSError, TimeoutError):
+        except OSError, TimeoutError:
             self.counters["send_failed"] += len(self._waiting.pop(address))
             return
         except asyncio.CancelledError:
@@ -135,7 +135,7 @@ class TcpTransport:
                 self.counters["received"] += 1
                 self.counters["received_bytes"] += length
                 self._receive(datagram, address)
-        except (OSError, EOFError, TimeoutError):
+        except OSError, EOFError, TimeoutError:
             return  # closed by the other side, or idle
         finally:
             if self._writers.get(address) is writer:

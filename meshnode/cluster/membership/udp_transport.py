@@ -266,7 +266,7 @@ class UdpTransport(asyncio.DatagramProtocol):
     async def _resolve_and_send(self, address: str, datagram: bytes) -> None:
         try:
             found = await self.resolve(address)
-        except (OSError, ConfigError):
+        except OSError, ConfigError:
             found = []
         if not found:
             self.counters["unresolved"] += 1

@@ -18,7 +18,7 @@ import asyncio
 import os
 import socket
 from contextlib import ExitStack
-from typing import Annotated, TypeAlias, TypeVar
+from typing import Annotated, TypeAlias
 
 import msgspec
 
@@ -72,7 +72,6 @@ RelayRequest: TypeAlias = JoinRequest | Attach | Open | Accept
 RelayResponse: TypeAlias = JoinResponse | JoinRejection | Opened
 _REQUESTS: msgspec.msgpack.Decoder[RelayRequest] = msgspec.msgpack.Decoder(RelayRequest)
 _RESPONSES: msgspec.msgpack.Decoder[RelayResponse] = msgspec.msgpack.Decoder(RelayResponse)
-M = TypeVar("M")
 
 
 async def connect(address: str) -> socket.socket:
@@ -156,7 +155,7 @@ def _frame(message: RelayRequest | RelayResponse, envelope: Envelope, address: s
     return len(sealed).to_bytes(2, "big") + sealed
 
 
-async def _receive(
+async def _receive[M](
     connection: socket.socket, decoder: msgspec.msgpack.Decoder[M], envelope: Envelope, source: str
 ) -> M:
     length = int.from_bytes(await receive_exactly(connection, 2), "big")

@@ -87,7 +87,7 @@ class DialBack:
         """
         try:
             targets = await self._carrier.resolve(member)
-        except (OSError, ConfigError):
+        except OSError, ConfigError:
             return None
         request = DialBackRequest(secrets.token_bytes(16), mesh_id, address, tuple(ports), is_unreachable)
         self._reports[request.nonce] = asyncio.Queue(2 * MAX_SENDS)

@@ -18,7 +18,6 @@ from collections.abc import Callable, Iterable
 
 import msgspec
 
-from meshnode.cluster.membership.claim_authority import C
 from meshnode.cluster.membership.messages import REVOKED, Alive, Claim, Dead, Left, Record, Revoked, Suspect, encode
 from meshnode.cluster.security.certificates import is_certificate, is_revocation, read_certificate
 from meshnode.cluster.security.keyring import KeyRing
@@ -58,7 +57,7 @@ class SignedAuthority:
         self._checked: OrderedDict[bytes, bool] = OrderedDict()
         self.checks = 0  # signatures verified, for statistics
 
-    def sign(self, claim: C) -> C:
+    def sign[C: Claim](self, claim: C) -> C:
         """Add this node's key and signature to a claim. A record also gets its admission tag and certificate."""
         if isinstance(claim, Alive):
             record = msgspec.structs.replace(

@@ -190,7 +190,7 @@ def _known_revocations(content: KeyFile, data_dir: Path | None) -> list[Revoked]
     if data_dir is not None and (path := data_dir / REVOKED_FILE).exists():
         try:
             known += [read_revocation(bytes.fromhex(line), content.authority) for line in path.read_text().split()]
-        except (OSError, ValueError, ConfigError):
+        except OSError, ValueError, ConfigError:
             raise ConfigError(
                 f"the revocation list {path} is unreadable, damaged or from another certificate authority; "
                 "copy it from another node, or remove it and start with --seed to fetch it again"

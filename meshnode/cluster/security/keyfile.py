@@ -129,7 +129,7 @@ def parse_keys(text: bytes, where: str) -> KeyFile:
                     revoked.append(bytes.fromhex(statement))
                 case _:
                     raise ValueError
-        except (ValueError, binascii.Error):
+        except ValueError, binascii.Error:
             raise _no_key_file(where, number) from None
     if not headed:
         raise _no_key_file(where, 1)

@@ -15,14 +15,11 @@ GRACE_S.
 from __future__ import annotations
 
 from collections import OrderedDict
-from typing import Generic, TypeVar
 
 WINDOW = 1024  # maximum reordering, in datagrams
 SKEW_S = 60.0
 GRACE_S = 0.25  # less than a process takes to start
 MAX_EPOCHS = 4096
-
-T = TypeVar("T")
 
 
 class ReplayWindow:
@@ -52,7 +49,7 @@ class ReplayWindow:
         self.last_ms = max(self.last_ms, now_ms)
 
 
-class SenderEpochs(Generic[T]):
+class SenderEpochs[T]:
     """An LRU cache of sender epochs, each with its window and an associated value.
 
     Eviction is safe: `floor_ms` rises to the evicted epoch's latest timestamp, so its datagrams cannot be replayed.

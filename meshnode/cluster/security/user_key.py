@@ -21,7 +21,7 @@ def user_key_file() -> Path:
     """Return the key's file, which is created on first use. Without a writable home, it lasts for this process."""
     try:
         return _created_in(state_dir().absolute())
-    except (OSError, ConfigError):
+    except OSError, ConfigError:
         return _created_in(Path(_process_directory().name))
 
 

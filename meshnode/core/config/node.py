@@ -16,7 +16,7 @@ from contextvars import ContextVar
 from functools import partial
 from pathlib import Path
 from types import MappingProxyType
-from typing import Annotated, Any, Literal, TypeVar
+from typing import Annotated, Any, Literal
 
 from pydantic import ByteSize, Field, PrivateAttr, ValidationError, ValidationInfo, field_validator
 from pydantic.fields import FieldInfo
@@ -35,8 +35,6 @@ from meshnode.core.node_names import MAX_NODE_NAME_CHARS
 from meshnode.core.text.redaction import HIDDEN, hide_secrets
 from meshnode.core.text.suggestions import did_you_mean
 from meshnode.errors import ConfigError
-
-T = TypeVar("T")
 
 __all__ = ["BASE_PORT", "Config", "join_address", "split_address"]
 
@@ -404,7 +402,7 @@ class _FileAndEnvironmentSource(PydanticBaseSettingsSource):
         return {name: given.value for name, given in _base_values.get().items()}
 
 
-def _with_value_error(check: Callable[..., T], *args: Any) -> T:
+def _with_value_error[T](check: Callable[..., T], *args: Any) -> T:
     """Call `check`, converting ConfigError to the ValueError that pydantic expects."""
     try:
         return check(*args)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
-from typing import Any, Literal, TypeVar, get_args, get_origin, get_type_hints
+from typing import Any, Literal, get_args, get_origin, get_type_hints
 
 import msgspec
 
@@ -22,10 +22,8 @@ _TYPE_NAMES = {
     "object": "a section",
 }
 
-Section = TypeVar("Section", bound=msgspec.Struct)
 
-
-def parse_section(where: str, values: Mapping[str, Any], section: type[Section]) -> Section:
+def parse_section[Section: msgspec.Struct](where: str, values: Mapping[str, Any], section: type[Section]) -> Section:
     """Convert the section named `where` to its struct. Raises ConfigError for an unknown or mistyped setting."""
     known = section.__struct_fields__
     for field in values:

@@ -49,7 +49,7 @@ def settings_for_my_mesh(warn: Callable[[str], object], how_to_run_alone: str) -
         return saved
     try:
         nodes = my_nodes()
-    except (ConfigError, OSError):  # a process without a mesh needs no runtime directory
+    except ConfigError, OSError:  # a process without a mesh needs no runtime directory
         nodes = []
     try:
         if nodes:
@@ -168,7 +168,7 @@ def _other_processes() -> list[LocalNode]:
     """Return the local nodes, except one in this process, which may be waiting for this very thread."""
     try:
         return [node for node in running() if node.pid != os.getpid()]
-    except (ConfigError, OSError):  # a client needs no runtime directory
+    except ConfigError, OSError:  # a client needs no runtime directory
         return []
 
 

@@ -252,7 +252,7 @@ def read_private(path: Path) -> dict[str, Any] | None:
             if os.fstat(file.fileno()).st_uid != os.getuid():
                 return None
             value = json.load(file)
-    except (OSError, ValueError, RecursionError):
+    except OSError, ValueError, RecursionError:
         return None
     return value if isinstance(value, dict) else None
 
@@ -288,7 +288,7 @@ def _process_start_by_ps(pid: int) -> str | None:
     """Return the start time where there is no /proc. psutil's is not stable: it shifts when the clock is stepped."""
     try:
         os.kill(pid, 0)
-    except (ProcessLookupError, OverflowError):
+    except ProcessLookupError, OverflowError:
         return None
     except PermissionError:
         pass

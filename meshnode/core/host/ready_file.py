@@ -38,6 +38,6 @@ def write_ready_file(path: Path, record: Mapping[str, Any]) -> None:
 def _is_ready_record(content: bytes) -> bool:
     try:
         record = json.loads(content)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return False
     return isinstance(record, dict) and (not record or "pid" in record)

@@ -82,7 +82,7 @@ class SavedMesh:
         """The id of the mesh, or None until the node has started once. Compare it with `LocalNode.mesh_id`."""
         try:
             return (self.data_dir / MESH_FILE).read_text().strip() or None
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return None
 
     def client_settings(self) -> dict[str, Any]:
@@ -147,7 +147,7 @@ class SavedMesh:
         try:
             peers = json.loads((self.data_dir / "peers.json").read_bytes())["peers"]
             return [peer["address"] for peer in peers if not is_virtual(peer["address"])]
-        except (OSError, ValueError, LookupError, TypeError, AttributeError):
+        except OSError, ValueError, LookupError, TypeError, AttributeError:
             return []
 
 
@@ -184,11 +184,11 @@ def _read(path: Path) -> dict[str, Any] | None:
     try:
         if isinstance(content := json.loads(path.read_bytes()), dict):
             return content
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return None
     except OSError as error:
         raise ConfigError(f"saved mesh {path}: {error.strerror}; make it readable") from None
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         pass
     raise _damaged(path)
 

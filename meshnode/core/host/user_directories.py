@@ -21,7 +21,7 @@ def unix_user() -> str:
     """Return the user's login name, or the uid if it has none."""
     try:
         return getpass.getuser()
-    except (KeyError, OSError):
+    except KeyError, OSError:
         return str(os.getuid())
 
 

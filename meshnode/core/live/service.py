@@ -8,7 +8,7 @@ from bisect import insort
 from collections.abc import Callable, Collection
 from dataclasses import dataclass
 from functools import cached_property, partial
-from typing import Any, Generic, TypeAlias, TypeVar
+from typing import Any, TypeAlias
 
 import msgspec
 
@@ -22,7 +22,6 @@ from meshnode.core.logs import get_logger
 
 log = get_logger("meshnode.live")
 
-T = TypeVar("T")
 
 COMMANDS: dict[ChannelName, str] = {"real_time": "mesh.live", "telemetry": "mesh.live.telemetry"}
 MAX_UPDATES_PER_S = 200  # of one `NodeWatch`; with more nodes, each reports less often
@@ -34,7 +33,7 @@ Cast: TypeAlias = Callable[[ChannelName, str, str, bytes], None]
 
 
 @dataclass(frozen=True)
-class Topic(Generic[T]):
+class Topic[T]:
     """A kind of live value.
 
     type: the type that msgspec decodes. interval_s: the least time between two updates to a watcher.
@@ -63,7 +62,7 @@ class LiveValues:
         loop, version = asyncio.get_running_loop(), time.time_ns() // 1000
         return {name: LiveProtocol(self._node_id, loop, partial(self._cast, name), version) for name in COMMANDS}
 
-    def provide(self, topic: Topic[T], read: Callable[[], T | None]) -> Source:
+    def provide[T](self, topic: Topic[T], read: Callable[[], T | None]) -> Source:
         """Publish the result of `read`, which is called only when needed. A value that is too large counts as None."""
 
         def encoded() -> bytes | None:
@@ -78,7 +77,7 @@ class LiveValues:
         protocol = self._protocols[topic.channel]
         return protocol.provide(topic.name, encoded, is_shared=topic.is_shared, is_sampled=topic.is_sampled)
 
-    def watch(
+    def watch[T](
         self, topic: Topic[T], listener: Callable[[str, T | None], None], *, node: str | None = None
     ) -> Callable[[], None]:
         """Call `listener(node_id, value)` on each change of one node's value, or else of any node's.
@@ -88,7 +87,7 @@ class LiveValues:
         decoding = _decoding(topic, listener)
         return self._protocols[topic.channel].watch(topic.name, decoding, node=node, interval_s=topic.interval_s)
 
-    def watch_nodes(self, topic: Topic[T], listener: Callable[[str, T | None], None]) -> NodeWatch:
+    def watch_nodes[T](self, topic: Topic[T], listener: Callable[[str, T | None], None]) -> NodeWatch:
         """Like `watch`, for a changing set of nodes, which is empty at first."""
         return NodeWatch(self._protocols[topic.channel], topic, _decoding(topic, listener))
 
@@ -148,7 +147,7 @@ class NodeWatch:
         self.set_nodes(())
 
 
-def _decoding(topic: Topic[T], listener: Callable[[str, T | None], None]) -> Callable[[str, bytes | None], None]:
+def _decoding[T](topic: Topic[T], listener: Callable[[str, T | None], None]) -> Callable[[str, bytes | None], None]:
     decode = msgspec.msgpack.Decoder(topic.type).decode
 
     def receive(origin: str, body: bytes | None) -> None:

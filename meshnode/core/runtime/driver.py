@@ -10,21 +10,18 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable
-from typing import Generic, Protocol, TypeVar
-
-E = TypeVar("E")
-E_co = TypeVar("E_co", covariant=True)
+from typing import Protocol
 
 
-class Core(Protocol[E_co]):
+class Core[E](Protocol):
     """A state machine without I/O or a clock. Time advances in ticks."""
 
-    def tick(self) -> Iterable[E_co]:
+    def tick(self) -> Iterable[E]:
         """Advance by one tick."""
         ...
 
 
-class Driver(Generic[E]):
+class Driver[E]:
     """Ticks a core every `tick_s` seconds and performs its effects in order.
 
     `perform` returns None if the effect is complete, or an awaitable. If it raises, the driver stops and calls

@@ -7,9 +7,7 @@ import socket
 from collections.abc import Coroutine
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
-from typing import Any, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 LOOKUP_THREADS = 4  # apart from the default executor, which a slow name server must not fill
 
@@ -35,7 +33,7 @@ async def _getaddrinfo(
         return await asyncio.wrap_future(threads.submit(socket.getaddrinfo, host, port, flags=flags, **hints))
 
 
-def run(work: Coroutine[Any, Any, T]) -> T:
+def run[T](work: Coroutine[Any, Any, T]) -> T:
     """Run a coroutine like `asyncio.run`, on such a loop."""
     with asyncio.Runner(loop_factory=new_loop) as runner:
         return runner.run(work)

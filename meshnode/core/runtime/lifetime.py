@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import aclosing, asynccontextmanager, suppress
-from typing import Protocol, TypeVar
+from typing import Protocol
 from weakref import WeakSet
 
 from meshnode.errors import Closed
@@ -16,10 +16,6 @@ class Closable(Protocol):
 
     def close(self) -> None:
         """End it. Idempotent."""
-
-
-T = TypeVar("T")
-C = TypeVar("C", bound=Closable)
 
 
 class Lifetime:
@@ -35,7 +31,7 @@ class Lifetime:
         if self.is_closed:
             raise Closed("this node has stopped or is leaving; use another node") from None
 
-    def attach(self, resource: C) -> C:
+    def attach[C: Closable](self, resource: C) -> C:
         """Close a resource at the end, unless it is garbage-collected first, and return it. Raises Closed."""
         self.check()
         self._attached.add(resource)
@@ -61,7 +57,7 @@ class Lifetime:
         finally:
             self._guarded.discard(scope)
 
-    async def guard_each(self, items: AsyncGenerator[T, None]) -> AsyncIterator[T]:
+    async def guard_each[T](self, items: AsyncGenerator[T]) -> AsyncIterator[T]:
         """Yield a generator's items, and guard the wait for each."""
         async with aclosing(items):
             while True:

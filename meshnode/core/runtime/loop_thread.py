@@ -8,23 +8,22 @@ import threading
 from collections.abc import Awaitable, Callable, Coroutine
 from concurrent.futures import Future, InvalidStateError
 from contextlib import suppress
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from meshnode.errors import Closed, InvalidInput
 
-T = TypeVar("T")
 GRACE_S = 5.0  # for cancelled calls to finish at close
 
 
 class Runner(Protocol):
     """Runs a coroutine on the node's loop and waits for it."""
 
-    def __call__(self, work: Coroutine[Any, Any, T]) -> T:
+    def __call__[T](self, work: Coroutine[Any, Any, T]) -> T:
         """Run the coroutine and return its result or raise its exception."""
         ...
 
 
-async def call_now(function: Callable[[], T]) -> T:
+async def call_now[T](function: Callable[[], T]) -> T:
     """Wrap a plain function for a `Runner`."""
     return function()
 
@@ -70,7 +69,7 @@ class LoopThread:
         """Whether this process is a forked child, which has the object but not the thread."""
         return os.getpid() != self._pid
 
-    def submit(self, work: Coroutine[Any, Any, T]) -> Future[T]:
+    def submit[T](self, work: Coroutine[Any, Any, T]) -> Future[T]:
         """Schedule a coroutine in the caller's context. Raises Closed."""
         if self.is_closed:
             work.close()
@@ -94,7 +93,7 @@ class LoopThread:
             self._fail_submitted()
         return future
 
-    def run(self, work: Coroutine[Any, Any, T], timeout_s: float | None = None) -> T:
+    def run[T](self, work: Coroutine[Any, Any, T], timeout_s: float | None = None) -> T:
         """Run a coroutine and wait for its result. Ctrl-C or TimeoutError cancels it."""
         if threading.current_thread() is self.thread:
             work.close()
@@ -114,7 +113,7 @@ class LoopThread:
         self._loop.close()
         self._fail_submitted()
 
-    async def _track(self, work: Coroutine[Any, Any, T]) -> T:
+    async def _track[T](self, work: Coroutine[Any, Any, T]) -> T:
         task = asyncio.current_task()
         assert task is not None, "a submitted coroutine must run in a task"
         self._running.add(task)

@@ -6,15 +6,13 @@ import asyncio
 from abc import abstractmethod
 from collections.abc import AsyncIterator, Iterator
 from contextlib import suppress
-from typing import Self, TypeVar
+from typing import Self
 
 from meshnode.core.runtime.loop_thread import Runner, call_now
 from meshnode.errors import Closed, MeshTimeout
 
-T = TypeVar("T")
 
-
-class Stream(AsyncIterator[T]):
+class Stream[T](AsyncIterator[T]):
     """An asynchronous iterator that ends when it is closed, its `with` block exits, or its node stops."""
 
     _subject = "this stream"  # for messages
@@ -46,7 +44,7 @@ class Stream(AsyncIterator[T]):
         self.close()
 
 
-class BlockingStream(Iterator[T]):
+class BlockingStream[T](Iterator[T]):
     """A thread-safe blocking version of a `Stream`. Close it, or use it in a `with` block, to stop buffering."""
 
     def __init__(self, run: Runner, stream: Stream[T]) -> None:

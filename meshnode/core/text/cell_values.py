@@ -34,7 +34,7 @@ def parse_cell(text: str) -> Any:
             raise
     try:
         [value] = ast.literal_eval(f"[{_as_literal(text.strip())}]")
-    except (ValueError, SyntaxError, TypeError, MemoryError, RecursionError):
+    except ValueError, SyntaxError, TypeError, MemoryError, RecursionError:
         raise ValueError(_NOT_A_VALUE) from None
     return value
 
@@ -43,7 +43,7 @@ def is_printed_collection(text: str) -> bool:
     """Return whether a cell starts like a list or dict, and is not JSON."""
     try:
         json.loads(text)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return text.lstrip().startswith(_STARTS)
     return False
 

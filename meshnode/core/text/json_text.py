@@ -8,13 +8,11 @@ from __future__ import annotations
 import json
 import math
 from collections.abc import Callable
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal
 
 import msgspec
 
 from channels.text import readable_within
-
-T = TypeVar("T")
 
 
 def to_json(value: Any, unknown: Callable[[Any], Any] | None = None) -> bytes:
@@ -37,7 +35,7 @@ def to_common_json(
         return msgspec.json.encode(readable_within(plain), order=order)
 
 
-def from_json(data: bytes, kind: type[T] | Any = Any) -> T:
+def from_json[T](data: bytes, kind: type[T] | Any = Any) -> T:
     """Decode and validate a value. Raises the exceptions in `meshnode.core.decode_errors`."""
     try:
         value: T = msgspec.json.decode(data, type=kind)

@@ -33,7 +33,7 @@ def unformatted(text: str) -> str:
         payload, _, rest = section.partition(_END_MARKER)
         try:
             result += " ".join(map(_part_as_text, json.loads(payload))) + rest
-        except (ValueError, TypeError, LookupError, AttributeError, RecursionError):
+        except ValueError, TypeError, LookupError, AttributeError, RecursionError:
             result += MARKER + section
     return result
 

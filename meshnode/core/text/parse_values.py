@@ -37,7 +37,7 @@ def parse_typed(text: str, kind: str, choices: Iterable[str] = ()) -> Any:
         return _BOOLEANS[bare.lower()]
     try:
         return _parse_integer(bare) if kind == "int" else float(bare)
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         pointed = bare.replace(",", ".")
         hint = f"; write {pointed}" if bare.count(",") == 1 and _is_number(pointed) else ""
         raise InvalidInput(f"{text!r} is not {'an integer' if kind == 'int' else 'a number'}{hint}") from None

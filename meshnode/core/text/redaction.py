@@ -208,7 +208,7 @@ def read_secret(path: str | os.PathLike[str]) -> str:
             return ""
         with open(path, encoding="utf-8-sig") as file:
             return file.read(MAX_SECRET_BYTES).strip()
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return ""
 
 

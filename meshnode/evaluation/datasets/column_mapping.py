@@ -85,7 +85,7 @@ def _value(example: Mapping[str, Any], column: Column) -> Any:
     for step in steps:
         try:
             value = value[int(step)] if isinstance(value, list | tuple) else value[step]
-        except (KeyError, IndexError, ValueError, TypeError):
+        except KeyError, IndexError, ValueError, TypeError:
             raise InvalidInput(f"there is no column {column.source!r}; {_suggest(column.source, example)}") from None
     if column.convert is None or not isinstance(value, str):
         return value

@@ -139,7 +139,7 @@ def _begins_with_json_cell(head: str) -> bool:
     """Return whether the text begins with a JSON value that another cell follows on its line."""
     try:
         _, end = json.JSONDecoder().raw_decode(head)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return False
     return _NEXT_CELL.match(head, end) is not None
 

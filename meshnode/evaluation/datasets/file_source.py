@@ -109,7 +109,7 @@ def check_encoding(encoding: str | None) -> None:
         return
     try:
         b"a".decode(encoding, MARK_INVALID)
-    except (LookupError, TypeError, ValueError):
+    except LookupError, TypeError, ValueError:
         advice = "give one of Python's, such as cp1252, cp932, gbk or utf-16-le"
         raise InvalidInput(f"there is no text encoding {encoding!r}; {advice}") from None
 

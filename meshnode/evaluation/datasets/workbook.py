@@ -39,7 +39,7 @@ def read_workbook(source: Source, *, header: bool = True) -> Iterator[dict[str, 
                 warn_of_data(message)
             for sheet in sheets[:1]:
                 yield from _examples(_rows(sheet, formulas[sheet.title], source.name), source.name, header=header)
-    except (InvalidInput, DataWarning):  # the latter where warnings are errors
+    except InvalidInput, DataWarning:  # the latter where warnings are errors
         raise
     except Exception as error:  # openpyxl passes on whatever its zip and XML readers raise
         raise InvalidInput(f"{source.name}: damaged Excel workbook ({error}); save it again as .xlsx") from None

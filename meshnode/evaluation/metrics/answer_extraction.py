@@ -126,7 +126,7 @@ def _evaluated(text: str) -> str:
         for pattern, value_of in _CLOSED_FORMS:
             try:
                 text = pattern.sub(lambda found, value_of=value_of: repr(value_of(found)), text)  # type: ignore[misc]  # binds the loop variable
-            except (OverflowError, ValueError):
+            except OverflowError, ValueError:
                 return ""
     return re.sub(r"\^\{[^{}]*\}", "", text)  # the exponent of a unit
 

@@ -65,7 +65,7 @@ def _apply(metric: Metric, example: Any, prediction: Any) -> tuple[float, dict[s
         return _read(metric(example, prediction))
     try:
         result = _read(metric(example, prediction))
-    except (TypeError, ValueError, LookupError, AttributeError, AssertionError):  # a view may be the cause
+    except TypeError, ValueError, LookupError, AttributeError, AssertionError:  # a view may be the cause
         views.warn_of_ambiguity(score=0.0)
         raise
     views.warn_of_ambiguity(score=result[0])

@@ -55,6 +55,6 @@ def values_of(text: str) -> Any:
 def _takes_predictor(metric: Metric) -> bool:
     try:
         inspect.signature(metric).bind(*[None] * 5)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return False
     return True

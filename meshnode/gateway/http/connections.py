@@ -102,7 +102,7 @@ class Connections:
         for _ in range(self._batch):
             try:
                 client, _address = listener.accept()
-            except (BlockingIOError, ConnectionError):
+            except BlockingIOError, ConnectionError:
                 return
             except OSError:  # out of descriptors or memory
                 self._drop_oldest()

@@ -72,7 +72,7 @@ class HttpServerProtocol(HttpToolsProtocol):
         super().connection_made(cast("asyncio.Transport", self._writer))
         self._registry.mark_idle(self)
 
-    def data_received(self, data: bytes) -> None:
+    def data_received(self, data: bytes) -> None:  # type: ignore[override] # transports deliver bytes
         """Parse received bytes, rejecting oversized headers."""
         begins_request, before = self._head_size == 0 and self._in_head, self.cycle
         self._head_size += len(data)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from typing import TypeVar
 
 import msgspec
 from starlette.exceptions import HTTPException
@@ -21,15 +20,15 @@ BODY_TIMEOUT_S = 120.0
 MIN_BYTES_PER_S = 64 * 1024  # extends the timeout of a large body, such as an app pushed over a slow link
 BODY_SILENCE_S = 20.0
 
-T = TypeVar("T")
 
-
-async def parse_body(request: Request, kind: type[T], limit: int, *, expected: str = "", user_text: bool = False) -> T:
+async def parse_body[T](
+    request: Request, kind: type[T], limit: int, *, expected: str = "", user_text: bool = False
+) -> T:
     """Read and decode a request's JSON body. Raises as `read_body` and `decode_body` do."""
     return decode_body(await read_body(request, limit), kind, expected=expected, user_text=user_text)
 
 
-def decode_body(content: bytes, kind: type[T], *, expected: str = "", user_text: bool = False) -> T:
+def decode_body[T](content: bytes, kind: type[T], *, expected: str = "", user_text: bool = False) -> T:
     """Decode and validate a JSON body. Raises InvalidInput, which ends with "send `expected`".
 
     user_text: the body carries users' values, whose strings may have lone surrogates.

@@ -55,7 +55,7 @@ class SharedCache:
             return None
         try:
             return future.result(self._timeout_s + SLACK_S)
-        except (TimeoutError, asyncio.CancelledError, MeshError):
+        except TimeoutError, asyncio.CancelledError, MeshError:
             future.cancel()
             return None
 

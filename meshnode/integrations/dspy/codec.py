@@ -356,5 +356,5 @@ def _own_classes() -> dict[str, type]:
 def _field_types(kind: type[BaseModel]) -> list[Any]:
     try:
         return list(get_type_hints(kind).values())
-    except (NameError, TypeError):  # unresolvable annotation
+    except NameError, TypeError:  # unresolvable annotation
         return [field.annotation for field in kind.model_fields.values()]

@@ -42,7 +42,7 @@ def failed_endpoint(reply: TaskReply) -> str | None:
     try:
         payload = unpack(reply.prediction)[REPLY]
         return str(payload.get("asked", "")) if "trouble" in payload else None
-    except (MeshError, AttributeError, KeyError, TypeError):  # malformed; reported when the reply is read
+    except MeshError, AttributeError, KeyError, TypeError:  # malformed; reported when the reply is read
         return None
 
 

@@ -122,7 +122,7 @@ def proxied(link: Link, name: str, base: type) -> type:
         "deepcopy": copied,
         "__reduce_ex__": reduce,
     }
-    if "__firstlineno__" in vars(base):  # from Python 3.13 on, `inspect` finds a class's source by it
+    if "__firstlineno__" in vars(base):  # `inspect` finds a class's source by it
         body["__firstlineno__"] = vars(base)["__firstlineno__"]
     if hasattr(base, "aforward"):
 

@@ -110,7 +110,7 @@ class ScriptProgram:
         for index, example in enumerate(examples):
             try:
                 self.inputs += [field for field in example.inputs() if field not in self.inputs]
-            except (AttributeError, ValueError):
+            except AttributeError, ValueError:
                 raise InvalidInput(f"{name}[{index}] must be a dspy.Example(…).with_inputs(…)") from None
             row = _as_row(example)
             if (number := self._numbers.setdefault(pack(row), len(self._examples))) == len(self._examples):
@@ -374,7 +374,7 @@ def _state_of(state: bytes | None, model: str) -> dict[str, Any]:
 def _takes(metric: Callable[..., Any], count: int) -> bool:
     try:
         inspect.signature(metric).bind(*[None] * count)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return False
     return True
 

@@ -87,7 +87,7 @@ class SelectionStates:
             try:
                 describe(lm)
                 predictor.lm = from_saved(lm.dump_state(), self._known)
-            except (NotSerializable, InvalidInput):
+            except NotSerializable, InvalidInput:
                 unknown = lm.model
         return unknown
 

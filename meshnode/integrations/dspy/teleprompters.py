@@ -7,7 +7,7 @@ import contextvars
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import closing
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal
 
 import dspy
 from dspy.teleprompt import Teleprompter
@@ -44,7 +44,6 @@ from meshnode.programs.tasks.run_context import run_context
 
 log = get_logger("meshnode.dspy")
 
-T = TypeVar("T")
 
 TASK_TIMEOUT_S = 86_400.0  # a thread cannot be stopped; the LMs have their own timeouts
 MAX_TRIALS = 20
@@ -294,7 +293,7 @@ async def _rows_of(program: ScriptProgram, examples: Sequence[Any]) -> dict[int,
     return {index: Row(index, reply.score or 0.0, error=reply.error) for index, reply in enumerate(replies)}
 
 
-def _wait_for(work: Coroutine[Any, Any, T]) -> T:
+def _wait_for[T](work: Coroutine[Any, Any, T]) -> T:
     """Run a coroutine on a loop in a new thread, since a notebook's thread has one already. Ctrl-C cancels it."""
     started: Future[asyncio.Task[T]] = Future()
 

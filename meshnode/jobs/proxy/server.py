@@ -101,7 +101,7 @@ class VendorProxy:
             try:
                 head = await asyncio.wait_for(client.reader.readuntil(b"\r\n\r\n"), JOB_IDLE_TIMEOUT_S)
                 request = ProxyRequest.parse(head)
-            except (ValueError, asyncio.LimitOverrunError):
+            except ValueError, asyncio.LimitOverrunError:
                 _refuse(client, HTTPStatus.BAD_REQUEST, "this is a proxy; send CONNECT HOST:PORT")
                 return
             if not hmac.compare_digest(request.credentials, self._credentials):

@@ -231,7 +231,7 @@ def _size_in(question: bytes) -> tuple[bytes, Any]:
     try:
         _, key, value = question.split(b" ", 2)
         return key, msgspec.json.decode(value)
-    except (ValueError, msgspec.DecodeError):
+    except ValueError, msgspec.DecodeError:
         raise InvalidInput("a request for a size needs a key and a JSON value") from None
 
 

@@ -14,11 +14,9 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from meshnode.models.json_bodies import encode
-
-V = TypeVar("V")
 
 FILE_KIND = "file "  # followed by a hash; see `uploads`
 MAX_VALUES = 200_000  # codes, and formatted times; the oldest are forgotten
@@ -183,7 +181,7 @@ def _occurrences(part: bytes, text: bytes) -> Iterator[tuple[int, int]]:
         start = text.find(part, start + 1)
 
 
-def _put(recent: dict[bytes, V], key: bytes, value: V, limit: int) -> None:
+def _put[V](recent: dict[bytes, V], key: bytes, value: V, limit: int) -> None:
     """Add an entry, and drop the older half of them at the limit."""
     recent.pop(key, None)
     recent[key] = value

@@ -35,7 +35,7 @@ _GRPC_MODEL_HOSTS = ("aiplatform.googleapis.com", "generativelanguage.googleapis
 
 def _note_authorities(load: Callable[..., Any], context: Any, *args: Any, **kwargs: Any) -> None:
     load(context, *args, **kwargs)
-    given = {**dict(zip(("cafile", "capath", "cadata"), args)), **kwargs}  # noqa: B905 - `strict` needs Python 3.10
+    given = {**dict(zip(("cafile", "capath", "cadata"), args)), **kwargs}
     text = given.get("cadata")
     is_inline = isinstance(text, str) and len(text) < _MAX_INLINE_CERTIFICATES
     found = [_path(given.get("cafile")), _path(given.get("capath")), text if is_inline else None]

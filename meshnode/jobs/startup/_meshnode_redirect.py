@@ -197,7 +197,7 @@ def _is_listening(host: str, port: int) -> bool:
     if (host, port) not in _listening:
         try:
             socket.create_connection((host, port), _PROBE_S).close()
-        except socket.timeout:  # noqa: UP041 - not yet an alias in Python 3.8
+        except socket.timeout:
             pass  # its backlog is full
         except OSError:
             return False

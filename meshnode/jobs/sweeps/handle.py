@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable, Collection, Sequence
 from contextlib import AbstractAsyncContextManager
 from functools import partial
 from pathlib import Path
-from typing import TypeVar, cast
+from typing import cast
 
 from consensus.machines.ledger import NANO
 from consensus.machines.runs import ACTIVE, UNFINISHED, Action, RunRecord, Status, member_id, member_number
@@ -28,9 +28,6 @@ from meshnode.jobs.terms import Prices
 from meshnode.mesh import Mesh
 from meshnode.models.limits.run_budget import account_of_run, budget_limit
 from meshnode.models.limits.set_limit import commit_limit
-
-M = TypeVar("M")
-T = TypeVar("T")
 
 BATCH = 16  # members that are read or changed concurrently
 SUBMISSION_POLL_S = 0.2
@@ -256,6 +253,6 @@ class SweepHandle:
         )
 
 
-async def _for_each(items: Sequence[M], work: Callable[[M], Awaitable[T]]) -> list[T]:
+async def _for_each[M, T](items: Sequence[M], work: Callable[[M], Awaitable[T]]) -> list[T]:
     batches = (items[at : at + BATCH] for at in range(0, len(items), BATCH))
     return [one for batch in batches for one in await asyncio.gather(*map(work, batch))]

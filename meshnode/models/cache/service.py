@@ -194,7 +194,7 @@ class LmCache:
     async def _put_at(self, peer: str, key: bytes, value: bytes, took_s: float) -> None:
         try:
             await self._mesh.request(peer, CachePut(key, value, took_s), timeout_s=PUT_TIMEOUT_S)
-        except (MeshError, TimeoutError):
+        except MeshError, TimeoutError:
             self._counts["lost"] += 1
             self._pause(peer)
 

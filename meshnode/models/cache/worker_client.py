@@ -52,7 +52,7 @@ class WorkerCache:
             self._reported_at = time.monotonic()
         try:
             return client_for(self._path).cache_request(CacheRequest(key, value, hits), self._timeout_s)
-        except (OSError, Unreachable):
+        except OSError, Unreachable:
             self._cooldown_until = time.monotonic() + COOLDOWN_S
             return None
 

@@ -24,7 +24,7 @@ import random
 import re
 import time
 from collections.abc import AsyncIterator, Iterator
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 from starlette.applications import Starlette
@@ -45,8 +45,6 @@ MAX_BODY = 4 * 1024 * 1024
 MAX_CHOICES = 16
 
 _WORDS = re.compile(r"\s*\S+|\s+")  # the matches concatenate to the original text
-
-B = TypeVar("B")
 
 
 class TextPart(msgspec.Struct, tag_field="type", tag="text"):
@@ -188,7 +186,7 @@ class _Service:
         return _json(self.statistics)
 
     @contextlib.asynccontextmanager
-    async def _admit(self, request: Request, kind: type[B]) -> AsyncIterator[B]:
+    async def _admit[B](self, request: Request, kind: type[B]) -> AsyncIterator[B]:
         """Apply authentication, limits and fault injection to a request, and count its outcome."""
         statistics = self.statistics
         statistics.asked += 1
@@ -268,7 +266,7 @@ def application(settings: Settings | None = None) -> Starlette:
     return app
 
 
-async def _body(request: Request, kind: type[B]) -> B:
+async def _body[B](request: Request, kind: type[B]) -> B:
     received = bytearray()
     try:
         async for chunk in request.stream():

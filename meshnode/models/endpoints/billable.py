@@ -87,7 +87,7 @@ def billable_only(middleware: BackendMiddleware) -> BackendMiddleware:
             mark_sent()
             try:
                 return await backend(call)
-            except (Unreachable, Closed):
+            except Unreachable, Closed:
                 raise
             except (Exception, CancelledError) as error:
                 a_model = None if (reached := _reached.get()) is None else reached.a_model

@@ -118,7 +118,7 @@ async def _models_at(port: int) -> list[_Model] | None:
         if ollama is None:  # a model with a list price is a vendor's, behind a proxy
             return [_Model(name, is_free=find_listed(name) is None) for name in names]
         return [_Model(name, name not in ollama.cloud_models, name in ollama.cloud_models) for name in names]
-    except (MeshError, TimeoutError):
+    except MeshError, TimeoutError:
         return None
     except UNDECODABLE:
         return []  # not a model server, or one that needs a key

@@ -43,7 +43,7 @@ class HttpxTransport:
                 limits=httpx2.Limits(max_connections=None, max_keepalive_connections=None, keepalive_expiry=IDLE_S),
                 **own,
             )
-        except (ValueError, httpx2.InvalidURL):
+        except ValueError, httpx2.InvalidURL:
             raise ConfigError("invalid proxy URL; check HTTPS_PROXY, HTTP_PROXY and ALL_PROXY on the node") from None
         except OSError as error:
             raise ConfigError(f"cannot load CA certificates ({error}); check SSL_CERT_FILE on the node") from None

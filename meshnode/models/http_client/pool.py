@@ -97,7 +97,7 @@ class HttpConnectionPool:
         try:
             async with asyncio.timeout(PROBE_TIMEOUT_S):
                 status = (await self.get("models")).status
-        except (MeshError, TimeoutError):
+        except MeshError, TimeoutError:
             return False
         return status < 500 or status == 501
 

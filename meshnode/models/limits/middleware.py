@@ -175,7 +175,7 @@ class _LimitedBackend:
             admission.sent_s = clock()
         try:
             answer = await self._backend(call)
-        except (Unreachable, Closed):
+        except Unreachable, Closed:
             self._control.release(admission)
             raise
         except SenderDied:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-from typing import TypeVar
 
 from meshnode.models.limits.price_list import ListedModel
 from meshnode.models.limits.request_profile import RequestProfile
@@ -24,9 +23,6 @@ _CACHE_S, _LONG_CACHE_S = 300.0, 3600.0
 _MAX_REMEMBERED = 4096
 #: Vendors whose rate limits count actual output tokens rather than max_tokens.
 _COUNTS_ACTUAL_OUTPUT = frozenset({"anthropic", "gemini"})
-
-K = TypeVar("K")
-V = TypeVar("V")
 
 
 def longest_possible_output(listed: ListedModel | None) -> int:
@@ -133,7 +129,7 @@ class TokenEstimator:
         return math.ceil(profile.text_bytes * self._tokens_per_byte[size])
 
 
-def _remember(recent: dict[K, V], key: K, value: V) -> None:
+def _remember[K, V](recent: dict[K, V], key: K, value: V) -> None:
     recent.pop(key, None)
     recent[key] = value
     if len(recent) > _MAX_REMEMBERED:

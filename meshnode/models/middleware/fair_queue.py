@@ -13,15 +13,12 @@ a slot after every `MAX_INTERACTIVE_STREAK` that went to interactive flows while
 from __future__ import annotations
 
 from collections import OrderedDict
-from typing import Generic, NamedTuple, TypeVar
+from typing import NamedTuple
 
 from meshnode.models.request_types import Call
 
 MAX_INTERACTIVE_REQUESTS = 4  # running or waiting; a chat UI sends a few at once
 MAX_INTERACTIVE_STREAK = 8
-
-K = TypeVar("K")
-T = TypeVar("T")
 
 
 class Flow(NamedTuple):
@@ -40,7 +37,7 @@ def flow_of(call: Call) -> Flow:
     return Flow(origin.user.lower(), origin.run, origin.program, origin.node, call.stream)
 
 
-class FairQueue(Generic[T]):
+class FairQueue[T]:
     """The running and waiting requests of one endpoint, by flow."""
 
     def __init__(self) -> None:
@@ -125,7 +122,7 @@ class FairQueue(Generic[T]):
         return self._running_by_user.get(flow.user, 0), self._user_turns[flow.user], self._running.get(flow, 0)
 
 
-def _decrement(counts: dict[K, int], key: K) -> None:
+def _decrement[K](counts: dict[K, int], key: K) -> None:
     if counts[key] > 1:
         counts[key] -= 1
     else:

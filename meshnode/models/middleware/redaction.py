@@ -67,7 +67,7 @@ def _redact_body(body: bytes, *, has_output: bool) -> bytes:
     try:
         decoded = json.loads(body)
         redacted = _redact_errors(decoded) if has_output else current_redaction().data(decoded)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return bytes(current_redaction().data(body))
     return body if redacted == decoded else json.dumps(redacted).encode()
 

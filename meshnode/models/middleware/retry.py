@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Collection
 from dataclasses import dataclass
-from typing import Generic, Protocol, TypeVar
+from typing import Protocol
 
 import msgspec
 
@@ -49,10 +49,7 @@ class RetryTarget(Protocol):
         ...
 
 
-A = TypeVar("A", bound=RetryTarget)
-
-
-async def request_with_retry(
+async def request_with_retry[A: RetryTarget](
     call: Call,
     choose: Callable[[Collection[A]], A | None],
     policy: ModelRetryPolicy,
@@ -122,7 +119,7 @@ async def request_with_retry(
 
 
 @dataclass(frozen=True)
-class _Failure(Generic[A]):
+class _Failure[A: RetryTarget]:
     """One failed attempt."""
 
     outcome: Answer | MeshError

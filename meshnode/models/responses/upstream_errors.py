@@ -173,5 +173,5 @@ def _number(text: str | None) -> float | None:
 def _until(date: str) -> float | None:
     try:
         return max(0.0, parsedate_to_datetime(date).timestamp() - time())
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return None

@@ -8,7 +8,7 @@ POST /advice   {"undo": "NODE:NUMBER"} reverts a decision and {"take": …} appl
 
 from __future__ import annotations
 
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 from starlette.requests import Request
@@ -30,8 +30,6 @@ from meshnode.server.routes import node_of
 
 MAX_BODY_BYTES = 4096
 REQUEST_TIMEOUT_S = 5.0
-
-R = TypeVar("R")
 
 
 class AdviceAction(msgspec.Struct, forbid_unknown_fields=True):
@@ -111,7 +109,7 @@ def _living(node: ServedNode) -> list[Member]:
     return [member for member in node.members() if member.state == "alive" and member.role == "node"]
 
 
-async def _fan_out(node: ServedNode, members: list[Member], question: Question[R]) -> list[tuple[Member, R]]:
+async def _fan_out[R](node: ServedNode, members: list[Member], question: Question[R]) -> list[tuple[Member, R]]:
     """Send a request to members and return the successful responses. Re-raises InvalidInput."""
     by_id = {member.node_id: member for member in members}
     responses = await request_all(node.mesh, by_id, question, timeout_s=REQUEST_TIMEOUT_S)

@@ -23,7 +23,7 @@ from meshnode.core.text.suggestions import did_you_mean
 from meshnode.core.tracebacks import redacted_fault
 from meshnode.core.tracing import OpenSpan, SpanRecorder, await_within, last_opened_span
 from meshnode.errors import MeshError, Unreachable
-from meshnode.mesh import Caller, Event, R, Request, Responder
+from meshnode.mesh import Caller, Event, Request, Responder
 from meshnode.node.core.admission import INTERNAL_PREFIX, MEMBERSHIP_PREFIX
 from meshnode.node.core.coordination_calls import CoordinationCalls
 from meshnode.node.core.user_handlers import PLAIN_TYPES, UserHandler, UserHandlers
@@ -141,7 +141,7 @@ class Dispatch:
         """The users' handlers on this node, sorted."""
         return sorted(name for name in self._responders if not name.startswith(OURS))
 
-    async def request(self, peer: str, message: Request[R], *, timeout_s: float) -> R:
+    async def request[R](self, peer: str, message: Request[R], *, timeout_s: float) -> R:
         """Send a typed request and decode the reply."""
         kind = type(message)
         reply: R = self._decode_reply(
@@ -182,7 +182,7 @@ class Dispatch:
             return self.spans.begin(command)
         return self.spans.begin(command, incoming.context, {"peer": incoming.peer})
 
-    async def stream(self, peer: str, message: Request[R], *, timeout_s: float) -> AsyncGenerator[R, None]:
+    async def stream[R](self, peer: str, message: Request[R], *, timeout_s: float) -> AsyncGenerator[R]:
         """Send a request and iterate over the streamed reply."""
         kind = type(message)
         span = self._begin(kind.command)
@@ -293,7 +293,7 @@ class Dispatch:
         try:
             async for part in answer:
                 yield _encode(part)
-        except (asyncio.CancelledError, GeneratorExit):
+        except asyncio.CancelledError, GeneratorExit:
             raise
         except BaseException as error:
             raise self._fault(error) from error

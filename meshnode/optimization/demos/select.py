@@ -190,7 +190,7 @@ class Demos:
             scope.reschedule(0)
         return scope is not None
 
-    async def _on_select(self, message: SelectDemos, _caller: Caller) -> AsyncGenerator[SelectionUpdate, None]:
+    async def _on_select(self, message: SelectDemos, _caller: Caller) -> AsyncGenerator[SelectionUpdate]:
         if unknown := message.options.keys() - RemoteSelectOptions.__annotations__.keys():
             raise InvalidInput(f"a selection on another node has no option {min(unknown)!r}; leave it out")
         options: dict[str, Any] = {**message.options, **inline_data(unpack(message.data) if message.data else {})}

@@ -255,7 +255,7 @@ class SharedScoring:
         for _ in range(MAX_ERRORS):
             try:
                 found = await self._mesh.request(peer, request, timeout_s=REQUEST_S)
-            except (InvalidInput, msgspec.ValidationError):
+            except InvalidInput, msgspec.ValidationError:
                 break
             except MeshError:
                 await asyncio.sleep(POLL_S)
@@ -307,7 +307,7 @@ class SharedScoring:
         request = TakeRuns(self._spec.round_id, offered, queue.spare_slots)
         try:
             given = set(await self._mesh.request(peer, request, timeout_s=POLL_S)) if offered else set()
-        except (MeshError, msgspec.ValidationError):
+        except MeshError, msgspec.ValidationError:
             return False  # if it has handed runs over, it will refer this node to itself
         taken = [run for at, run in enumerate(offered) if at in given][: request.count]
         queue.add([calls[run] for run in taken], is_required=True)

@@ -8,12 +8,9 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
 
 from meshnode.errors import InvalidInput
 from meshnode.usage import TASK_CANCELLED
-
-T = TypeVar("T")
 
 
 class AbandonedRuns:
@@ -33,7 +30,7 @@ class AbandonedRuns:
         """Forget a run that has ended."""
         self._marks.discard(mark)
 
-    async def guard(self, mark: str, request: Callable[[], Awaitable[T]]) -> T:
+    async def guard[T](self, mark: str, request: Callable[[], Awaitable[T]]) -> T:
         """Await a request for a run. Raises InvalidInput as soon as the run is abandoned."""
         if mark in self._marks:
             raise self._error()

@@ -94,11 +94,11 @@ class _MetricView(View):
         second = self._plain if prefers_typed else self._typed
         try:
             result = operation(first)
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             return operation(second)
         try:
             other_result = operation(second)
-        except (TypeError, ValueError, LookupError):
+        except TypeError, ValueError, LookupError:
             return result
         if result != other_result:
             self._report(f"{use}, which has one result as written and another as an object")

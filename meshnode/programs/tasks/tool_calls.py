@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping
-from typing import Any, ClassVar, Protocol, TypeAlias, TypeVar
+from typing import Any, ClassVar, Protocol, TypeAlias
 
 import msgspec
 
@@ -21,7 +21,6 @@ from meshnode.mesh import Caller, Mesh, Request
 #: Runs a local tool: (name, arguments, timeout_s=…) -> result
 CallOwn: TypeAlias = Callable[..., Awaitable[Any]]
 
-T = TypeVar("T")
 
 DISCOVERY_TIMEOUT_S = 10.0  # how long to wait for gossip to announce an unknown caller
 ROUND_TRIP_S = 2.0  # round-trip allowance on top of the tool's timeout
@@ -59,7 +58,7 @@ async def call_tool(mesh: Mesh, peer: str, name: str, args: Mapping[str, Any], *
     return unpack(reply.value)
 
 
-async def retry_until_known(mesh: Mesh, node_id: str, send: Callable[[], Awaitable[T]]) -> T:
+async def retry_until_known[T](mesh: Mesh, node_id: str, send: Callable[[], Awaitable[T]]) -> T:
     """Send a request to the node that started a run, retrying once if gossip has not announced it yet."""
     try:
         return await send()
@@ -77,7 +76,7 @@ async def _wait_for_member(mesh: Mesh, node_id: str) -> bool:
         async with asyncio.timeout(DISCOVERY_TIMEOUT_S):
             while (await anext(changes)).member.node_id != node_id:
                 pass
-    except (TimeoutError, StopAsyncIteration):
+    except TimeoutError, StopAsyncIteration:
         return False
     return True
 

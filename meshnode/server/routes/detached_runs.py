@@ -175,7 +175,7 @@ async def _result_lines(node: ServedNode, run: RunHandle) -> AsyncIterator[bytes
         waiting.cancel()
 
 
-async def _statuses_until(run: RunHandle, end: asyncio.Task[Any]) -> AsyncGenerator[RunStatus, None]:
+async def _statuses_until(run: RunHandle, end: asyncio.Task[Any]) -> AsyncGenerator[RunStatus]:
     """Yield each change of a run's status until a task is done."""
     updates, status = run.updates(), None
     change = asyncio.ensure_future(anext(updates))

@@ -208,7 +208,6 @@ class _Reply:
         """Send throttled progress updates, repeating the last as a heartbeat to detect dead connections."""
         while True:
             with contextlib.suppress(TimeoutError):
-                # Not wait_for: before Python 3.12 it can swallow a cancellation.
                 async with asyncio.timeout(HEARTBEAT_S):
                     await self._noted.wait()
             self._noted.clear()

@@ -130,7 +130,7 @@ async def _chunks(request: Request) -> AsyncIterator[bytes]:
     while True:
         try:
             data = await asyncio.wait_for(anext(stream, None), BODY_SILENCE_S)
-        except (ClientDisconnect, TimeoutError):
+        except ClientDisconnect, TimeoutError:
             raise InvalidInput("the client stopped sending the job's files; submit it again") from None
         if is_first:
             head, newline, rest = (data or b"").partition(b"\n")

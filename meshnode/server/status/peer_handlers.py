@@ -82,7 +82,7 @@ def register_status_handlers(node: ServedNode) -> None:
     node.mesh.serve(Tap, lambda message, _caller: own_spans(node, matcher(message.filter)))
 
 
-async def own_spans(node: ServedNode, matches: Callable[[Span], bool]) -> AsyncGenerator[SpanBatch, None]:
+async def own_spans(node: ServedNode, matches: Callable[[Span], bool]) -> AsyncGenerator[SpanBatch]:
     """Yield batches of this node's new matching spans indefinitely."""
     waiting: deque[Span] = deque()
     dropped = 0

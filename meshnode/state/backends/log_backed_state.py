@@ -226,7 +226,7 @@ class LogState:
                 if error.is_sure:
                     return Proposed([], _HERE)
                 raise MeshError(str(error)) from None
-            except (ConfigError, _Outdated):
+            except ConfigError, _Outdated:
                 return Proposed([], _HERE)
             is_long = self._at.index - page.kept >= SNAPSHOT_EVERY or self._bytes > max(
                 SNAPSHOT_BYTES, self._snapshot_bytes
@@ -450,7 +450,7 @@ class LogState:
                 async with self._request_lock:
                     step_s = min(monotonic() - seen_at, MAX_TIME_STEP_S)
                     await self._exchange([encode_advance(log_ms + int(step_s * 1000))])
-            except (BackendUnavailable, MeshError):
+            except BackendUnavailable, MeshError:
                 self._clock = None
 
 

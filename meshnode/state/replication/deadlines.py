@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from typing import Generic, Protocol, TypeVar
+from typing import Protocol
 
 SWEEP_S = 0.025
 
@@ -15,10 +15,7 @@ class HasDeadline(Protocol):
     deadline: float
 
 
-W = TypeVar("W", bound=HasDeadline)
-
-
-class Deadlines(Generic[W]):
+class Deadlines[W: HasDeadline]:
     """Removes each expired item and calls `expire(item)`, at most SWEEP_S late."""
 
     def __init__(self, expire: Callable[[W], None]) -> None:

@@ -188,7 +188,6 @@ class FeedFollower:
 
     async def _wait(self, seconds: float) -> None:
         """Wait until a stream ends or the timeout expires."""
-        # Not wait_for: up to Python 3.11 it loses a cancellation that comes together with a result.
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(seconds):
                 await self._wakeup.wait()

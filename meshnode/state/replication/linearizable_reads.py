@@ -253,7 +253,7 @@ class ReadBarriers:
 async def _answer(requested: Awaitable[int | None]) -> int | None:
     try:
         return await requested
-    except (MeshError, TimeoutError):
+    except MeshError, TimeoutError:
         return None
 
 

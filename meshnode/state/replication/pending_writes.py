@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Iterator, Sequence
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 import msgspec
 
@@ -14,11 +14,8 @@ from meshnode.state.replication.messages import UNKNOWN, CommandOutcome, Propose
 
 PACK_BYTES = 256 << 10  # approximate size limit of a packed entry
 
-C = TypeVar("C", contravariant=True)
-T = TypeVar("T")
 
-
-class CommandCodec(Protocol[C, T]):
+class CommandCodec[C, T](Protocol):
     """Encodes commands, singly or packed, and decodes their results."""
 
     def size(self, command: C) -> int | None:
@@ -126,7 +123,7 @@ class InFlightBatch(msgspec.Struct, eq=False):
         return (write for item in self.pending for write in item.writes)
 
 
-def single_entry(commands: CommandCodec[C, T], write: PendingWrite, acknowledged: int) -> PendingEntry:
+def single_entry[C, T](commands: CommandCodec[C, T], write: PendingWrite, acknowledged: int) -> PendingEntry:
     """Encode a numbered write as its own entry, acknowledging the session's responses up to `acknowledged`."""
     if not write.entry:
         assert write.client is not None, "the write must have a sequence number"
@@ -135,7 +132,7 @@ def single_entry(commands: CommandCodec[C, T], write: PendingWrite, acknowledged
     return PendingEntry(write.entry, (write,))
 
 
-def packed_entry(commands: CommandCodec[C, T], writes: Sequence[PendingWrite], acknowledged: int) -> PendingEntry:
+def packed_entry[C, T](commands: CommandCodec[C, T], writes: Sequence[PendingWrite], acknowledged: int) -> PendingEntry:
     """Encode the writes that `WriteSession.take_packable` returned as one entry."""
     first = writes[0]
     if len(writes) == 1:
@@ -146,7 +143,7 @@ def packed_entry(commands: CommandCodec[C, T], writes: Sequence[PendingWrite], a
     return PendingEntry(clients.encode(runs), writes)
 
 
-def outcomes_of(commands: CommandCodec[C, T], item: PendingEntry, outcome: Any) -> Sequence[CommandOutcome]:
+def outcomes_of[C, T](commands: CommandCodec[C, T], item: PendingEntry, outcome: Any) -> Sequence[CommandOutcome]:
     """Split an entry's outcome into one outcome per write. Propagates decoding errors."""
     count = len(item.writes)
     if isinstance(outcome, list):

@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from pathlib import Path
-from typing import TypeVar
 
 from channels.rng import chance
 from meshnode.core.staggered import first_result
@@ -17,8 +16,6 @@ from meshnode.errors import MeshError
 from meshnode.mesh import Mesh
 from meshnode.state.replication.messages import LocateLeader, RaftView, Replicas
 from meshnode.state.replication.quorum_diagnosis import QuorumDiagnosis
-
-T = TypeVar("T")
 
 AVOID_S = 10.0
 STAGGER_S = 0.4  # before the next peer is asked too
@@ -115,7 +112,7 @@ class ReplicaDirectory:
         self.learn(located)
         return located.leader
 
-    async def ask_in_turn(self, nodes: list[str], ask: Callable[[str], Awaitable[T | None]]) -> T | None:
+    async def ask_in_turn[T](self, nodes: list[str], ask: Callable[[str], Awaitable[T | None]]) -> T | None:
         """Return the first result that is not None. Nodes that raise MeshError, or are overtaken, are avoided."""
 
         async def attempt(node: str) -> T | None:

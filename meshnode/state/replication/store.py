@@ -39,7 +39,7 @@ class CommitHintFile:
         try:
             content = self._path.read_bytes()
             index, term, _ = map(int, content.split())
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return None
         return (index, term) if content == self._encode(index, term) else None
 

@@ -15,7 +15,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Sequence
-from typing import Any, Generic
+from typing import Any
 
 import msgspec
 
@@ -54,12 +54,10 @@ from meshnode.state.replication.messages import (
     Submitted,
 )
 from meshnode.state.replication.pending_writes import (
-    C,
     CommandCodec,
     InFlightBatch,
     PendingEntry,
     PendingWrite,
-    T,
     WriteSession,
     outcomes_of,
     packed_entry,
@@ -96,7 +94,7 @@ def attempt_s(entries: list[bytes]) -> float:
     return TRY_S + 2 * sum(map(len, entries)) / SLOWEST_BYTES_PER_S
 
 
-class WriteSubmitter(Generic[C, T]):
+class WriteSubmitter[C, T]:
     """Batches this node's writes and submits them to the leader.
 
     commands                       encodes commands and decodes results
@@ -554,7 +552,7 @@ class WriteSubmitter(Generic[C, T]):
         try:
             async with asyncio.timeout(TRY_S):
                 answer = await self._request(leader, [clients.encode(clients.Open())])
-        except (MeshError, TimeoutError):
+        except MeshError, TimeoutError:
             return False
         if not answer.outcomes:
             self._on_leader(answer.leader)

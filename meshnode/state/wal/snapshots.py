@@ -19,7 +19,6 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Iterator
 from pathlib import Path
-from typing import TypeVar
 
 import msgspec
 
@@ -67,7 +66,6 @@ class _End(msgspec.Struct, array_like=True, frozen=True):
     size: int
 
 
-T = TypeVar("T")
 _encoder = msgspec.msgpack.Encoder()
 _header_decoder = msgspec.msgpack.Decoder(_Header)
 _end_decoder = msgspec.msgpack.Decoder(_End)
@@ -309,7 +307,7 @@ def _frame(disk: Disk, path: Path, offset: int, size: int, sequence: int, kind: 
     return frame
 
 
-def _decode(decoder: msgspec.msgpack.Decoder[T], path: Path, offset: int, payload: bytes) -> T:
+def _decode[T](decoder: msgspec.msgpack.Decoder[T], path: Path, offset: int, payload: bytes) -> T:
     try:
         return decoder.decode(payload)
     except msgspec.DecodeError as error:

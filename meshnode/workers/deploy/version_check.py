@@ -17,7 +17,6 @@ from collections.abc import Iterator, Mapping, Sequence
 from types import ModuleType
 
 from meshnode.core.logs import get_logger
-from meshnode.core.python_source import parse_source
 from meshnode.programs.app import App, load_app
 from meshnode.programs.app_import import MAIN_AGAIN
 from meshnode.workers.code_version import is_user_code, loaded_version, source_of
@@ -43,7 +42,7 @@ def warn_of_version_mismatch(app: App, program: str, theirs: Mapping[str, Sequen
             done = subprocess.run(
                 command, capture_output=True, text=True, timeout=LOADS_WITHIN_S, env={**os.environ, "PYTHONPATH": path}
             )
-        except (OSError, subprocess.TimeoutExpired):
+        except OSError, subprocess.TimeoutExpired:
             return
         own = set(done.stdout.rpartition("versions ")[2].split())
         others = sorted(name for version in theirs.keys() - own for name in theirs[version])
@@ -98,8 +97,8 @@ def _imports(module: ModuleType) -> Iterator[str]:
     if path is None:
         return
     try:
-        tree = parse_source(path.read_bytes())
-    except (OSError, SyntaxError, ValueError):  # it was changed since it was loaded
+        tree = ast.parse(path.read_bytes())
+    except OSError, SyntaxError, ValueError:  # it was changed since it was loaded
         return
     for node in ast.walk(tree):
         if isinstance(node, ast.Import):

@@ -87,7 +87,7 @@ class Run:
     name: str
     workload: Workload
     budgets: list
-    reuses: "Run | None" = None
+    reuses: Run | None = None
     id: str | None = None
     submitted_at: float = field(default_factory=time.monotonic)
     tried: set = field(default_factory=set)
@@ -264,7 +264,7 @@ class World:
         """Return the statuses of each run's members, or None if the node cannot tell now."""
         try:
             listed = self.cluster.get(node, "/detached-runs")
-        except (NoLeader, OutcomeUnknown, Unreachable):
+        except NoLeader, OutcomeUnknown, Unreachable:
             return None
         return {run: [one for one in reversed(listed) if one["name"] == run.name] for run in self.runs}
 

@@ -20,9 +20,7 @@ async def fetch():
     return "x"
 
 
-import sys
-
-loop = asyncio.get_event_loop() if sys.version_info < (3, 14) else asyncio.new_event_loop()  # as in any script
+loop = asyncio.new_event_loop()  # as in any script
 PROMPT = loop.run_until_complete(fetch()) + asyncio.run(fetch())
 signal.signal(signal.SIGTERM, signal.SIG_IGN)
 logging.basicConfig(level=logging.ERROR, format="plain %(message)s", force=True)

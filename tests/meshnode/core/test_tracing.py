@@ -155,7 +155,7 @@ async def test_every_command_that_a_node_serves_has_a_span(nodes: list[meshnode.
                 await reply
             elif hasattr(reply, "__aiter__"):
                 await anext(reply)
-        except (FaultError, StopAsyncIteration):
+        except FaultError, StopAsyncIteration:
             pass
         found = [span for span in spans.ring if span.trace == trace and span.name == command]
         assert found, f"{command} left no span"

@@ -89,7 +89,7 @@ class Stub:
         try:
             while await self._serve_one(reader, writer):
                 pass
-        except (asyncio.IncompleteReadError, asyncio.CancelledError, ConnectionError):
+        except asyncio.IncompleteReadError, asyncio.CancelledError, ConnectionError:
             pass
         finally:
             del self._writers[line]

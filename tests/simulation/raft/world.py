@@ -11,7 +11,7 @@ from collections import deque
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -26,9 +26,6 @@ from tests.simulation.raft.nemesis import Nemesis
 
 CHAOS_S = 5.0
 HEALING_S = 12.0
-
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True)
@@ -52,7 +49,7 @@ class Aim:
     hunts_leaders: bool | None = None
 
 
-def _aimed(requested: T | None, drawn: T) -> T:
+def _aimed[T](requested: T | None, drawn: T) -> T:
     return drawn if requested is None else requested
 
 

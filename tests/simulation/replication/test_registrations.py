@@ -59,7 +59,7 @@ class Registrations(World):
             session = Sessions(node.state, {}, node.name, node.name).make(86_400, None)
             try:
                 await session.start()
-            except (NoLeader, OutcomeUnknown, Closed):
+            except NoLeader, OutcomeUnknown, Closed:
                 return
             has_started = node.state.machine.sessions.get(session._id) is not None
             for _ in range(3):
@@ -94,7 +94,7 @@ class Registrations(World):
             operation.returned, operation.result = self.loop.time(), REJECTED
         except NoLeader:
             return operation
-        except (OutcomeUnknown, Closed):
+        except OutcomeUnknown, Closed:
             pass
         self.operations.append(operation)
         return operation

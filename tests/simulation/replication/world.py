@@ -180,7 +180,7 @@ class World:
             result = await work
         except NoLeader:
             self.history[name].remove(operation)  # it was never done
-        except (OutcomeUnknown, Closed):
+        except OutcomeUnknown, Closed:
             pass  # it may have been done, or may still be
         else:
             operation.returned, operation.result = self.loop.time(), result

@@ -19,7 +19,6 @@ from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from dataclasses import dataclass, field
 from functools import partial
-from typing import TypeVar
 from unittest.mock import patch
 
 import structlog
@@ -38,8 +37,6 @@ from tests.simulation.replication.loop import run
 from tests.simulation.scale.loop import MeteredLoop
 from tests.simulation.scale.node import ACCOUNT, MESH_ID, PROGRAM, SLOTS, TASK_S, VOTERS, Node
 from tests.simulation.scale.transport import Lan
-
-T = TypeVar("T")
 
 EPOCH_S = 1_800_000_000.0
 SETTLE_S = 45.0  # state exchanges back off, and the links of the start close
@@ -285,7 +282,7 @@ def _virtual(loop: MeteredLoop, seed: int) -> Iterator[None]:
             chance.setstate(state)
 
 
-def in_world(size: int, seed: int, scenario: Callable[[World], Awaitable[T]], *, loss: float = 0.0) -> T:
+def in_world[T](size: int, seed: int, scenario: Callable[[World], Awaitable[T]], *, loss: float = 0.0) -> T:
     """Run a scenario on a mesh that has just started."""
     loop, results = MeteredLoop(), []
 

@@ -192,7 +192,7 @@ def test_any_other_feature_is_reported_once(feature, hook, remove, monkeypatch):
                 USES.get(feature, call_a_model)()
             except Missing as error:
                 warnings.add(str(error))
-            except (ImportError, NameError):  # unlike after a rename, DSPy itself still uses the name
+            except ImportError, NameError:  # unlike after a rename, DSPy itself still uses the name
                 pass
     assert [LACKS in one for one in shown if one.startswith(feature.name)] == [True]
 

@@ -45,7 +45,7 @@ def matches(gold, found):
 def hides_errors(gold, found):
     try:
         return all(getattr(gold.part, name) == value for name, value in found.part)
-    except (ValueError, AttributeError):
+    except ValueError, AttributeError:
         return False
 
 
