@@ -49,7 +49,7 @@ class Load(msgspec.Struct, frozen=True):
 
 #: A handler's result: bytes (the fast path, without a task), an awaitable of bytes, an async iterator of bytes for a
 #: stream, or None for a cast. A handler rejects a request by raising `FaultError`.
-Reply: TypeAlias = "bytes | Awaitable[bytes | None] | AsyncIterator[bytes] | None"
+type Reply = bytes | Awaitable[bytes | None] | AsyncIterator[bytes] | None
 Handler: TypeAlias = Callable[[Incoming], Reply]
 Subscriber: TypeAlias = Callable[[str, str, bytes], None]  # (peer, topic, body); must not block
 

@@ -9,7 +9,7 @@ from base64 import b64decode
 from collections.abc import AsyncIterable, AsyncIterator, Iterable, Iterator, Mapping, Sequence, Sized
 from itertools import islice
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import Any
 
 from meshnode.core.serialization import pack
 from meshnode.errors import InvalidInput
@@ -20,7 +20,7 @@ from meshnode.evaluation.datasets.file_source import check_encoding
 from meshnode.programs.adapters import default_adapter
 
 #: The input of `evaluate`: one or more paths (see `meshnode.evaluation.datasets`), or any iterable of examples.
-Examples: TypeAlias = "str | Path | Iterable[Any] | AsyncIterable[Any]"
+type Examples = str | Path | Iterable[Any] | AsyncIterable[Any]
 
 BATCH = 64
 BATCH_S = 0.02  # emit a partial batch after this long

@@ -1,5 +1,6 @@
 """The responses that a release recorded still replay, to the same callers."""
 
+import re
 import shutil
 
 import pytest
@@ -13,4 +14,5 @@ async def test_a_stored_job_replays_whole(release, tmp_path, monkeypatch):
     monkeypatch.setenv("MESHNODE_RUNS", f"sqlite:///{store}")
     result, output = await run_job(reuse="stored")
     assert (result.replay.replayed, result.replay.requested) == (5, 0)
+    output = re.sub(r"\A\[meshnode: warning: this attempt has .*\n", "", output)  # packages are newer than then
     assert output.startswith(PROJECT.with_name(f"{release}.txt").read_text())

@@ -11,14 +11,14 @@ from __future__ import annotations
 import json
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
-from typing import Any, TypeAlias
+from typing import Any
 
 from meshnode.core.text.cell_values import parse_cell
 from meshnode.core.text.suggestions import closest_match
 from meshnode.errors import InvalidInput
 
 #: A mapping from new name to column, or its string form.
-Columns: TypeAlias = "Mapping[str, str] | str | Iterable[str]"
+type Columns = Mapping[str, str] | str | Iterable[str]
 
 
 @dataclass(frozen=True)

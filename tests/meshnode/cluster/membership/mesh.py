@@ -19,7 +19,7 @@ from meshnode.cluster.membership.settings import LOCAL, Settings
 from meshnode.cluster.membership.udp_transport import Envelope, Transport, open_socket
 from meshnode.core.config.node import join_address
 from meshnode.errors import MeshTimeout, Unreachable
-from meshnode.mesh import Caller, Member, MemberChange, R, Request
+from meshnode.mesh import Caller, Member, MemberChange, Request
 
 
 @dataclass
@@ -137,7 +137,7 @@ class Mesh:
             if peer.running
         )
 
-    def _request(self, caller: Peer, target: str, message: Request[R], timeout_s: float) -> Awaitable[R]:
+    def _request[R](self, caller: Peer, target: str, message: Request[R], timeout_s: float) -> Awaitable[R]:
         return asyncio.wait_for(self._carry(caller, target, message), timeout_s)
 
     async def _carry(self, caller: Peer, target: str, message: Request[Any]) -> Any:

@@ -391,5 +391,5 @@ async def test_an_idle_connection_outlasts_one_to_a_node(job: Job, monkeypatch: 
                 await other_reader.read()
                 other_writer.close()
             await usual.close()
-            writer.write(b"GET /v1/models HTTP/1.1\r\n\r\n")
+            writer.write(b"GET /v1/models HTTP/1.1\r\nHost: 127.0.0.1\r\n\r\n")
             assert (await reader.readline()).startswith(b"HTTP/1.1 401")
