@@ -1,11 +1,11 @@
 # A meshnode node, or its embedded model, in a container.
 #
 #   docker build -t meshnode -f docker/Dockerfile .
-#   docker build --build-arg BASE_IMAGE=python:3.15 --build-arg EXTRAS=dspy,otel -t meshnode -f docker/Dockerfile .
+#   docker build --build-arg BASE_IMAGE=python:3.14 --build-arg EXTRAS=dspy,otel -t meshnode -f docker/Dockerfile .
 #
 # Supports both the classic builder and BuildKit, so it uses no secret mounts. If your proxy has its own CA, put the
 # certificate in docker/certificates/NAME.crt. The build stage trusts it; the final image does not contain it.
-ARG BASE_IMAGE=python:3.15-slim
+ARG BASE_IMAGE=python:3.14-slim
 
 FROM ${BASE_IMAGE} AS build
 # The examples extra is always installed, because compose.yaml runs examples.app by default.

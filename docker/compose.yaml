@@ -13,7 +13,7 @@ x-node: &node
     dockerfile: docker/Dockerfile
     network: ${BUILD_NETWORK:-default}
     args:
-      BASE_IMAGE: ${BASE_IMAGE:-python:3.15-slim}
+      BASE_IMAGE: ${BASE_IMAGE:-python:3.14-slim}
       EXTRAS: ${EXTRAS:-dspy}
   command: start
   secrets: [mesh_key, node_token]

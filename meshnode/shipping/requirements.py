@@ -401,7 +401,7 @@ def _add_sources(needs: Requirements, settings: dict[str, Any], base: Path) -> N
 
 def _oldest_minor(needs: Requirements) -> int:
     """Return the oldest Python 3 that can run a job: meshnode's, or else that of the job's startup modules."""
-    return 15 if "meshnode" in needs.extra else 8
+    return 14 if "meshnode" in needs.extra else 8
 
 
 def _add_python(needs: Requirements, versions: str | None) -> None:

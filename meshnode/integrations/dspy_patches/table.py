@@ -14,7 +14,7 @@ import re
 import sys
 from typing import Any, NamedTuple
 
-SUPPORTED = "dspy>=3.5.1,<3.6"
+SUPPORTED = "dspy>=3.4,<3.6"
 
 
 class Hook(NamedTuple):

@@ -31,10 +31,10 @@ def width_for_threads(threads: int) -> int:
 
 
 def require_gepa() -> None:
-    """Import `gepa`, which takes a while. Raises ConfigError if it is too old, as an older DSPy requires it to be."""
+    """Import `gepa`, which takes a while. Raises ConfigError on Python 3.15, or if an older DSPy holds it back."""
     try:
         import_module(f"{__name__}.adapter")
     except ImportError:
         raise ConfigError(
-            "reflection needs gepa 0.1.4 or later; pip install -U 'gepa<0.2' dspy, or search without it"
+            "reflection needs gepa 0.1.4 or later; on Python 3.14, pip install -U 'gepa<0.2' dspy, or search without it"
         ) from None

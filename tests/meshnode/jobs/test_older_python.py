@@ -18,10 +18,10 @@ SHOW = "import greeting, random, sys\nprint('RESULT', sys.version_info.minor, ra
 @pytest.fixture
 def older(lab, monkeypatch):
     """The minor version of an older Python on this machine, which the lab's project names."""
-    command = [find_uv_bin(), "python", "find", "--system", "--no-project", "--show-version", ">=3.8,<3.15"]
+    command = [find_uv_bin(), "python", "find", "--system", "--no-project", "--show-version", ">=3.8,<3.14"]
     found = subprocess.run(command, capture_output=True, text=True)
     if found.returncode and not os.environ.get("CI"):
-        pytest.skip("needs a second Python, from 3.8 to 3.14")
+        pytest.skip("needs a second Python, from 3.8 to 3.13")
     minor = found.stdout.split(".")[1]
     write_files(lab.folder / "project", {".python-version": f"3.{minor}", "requirements.txt": "greeting"})
     for name, value in local_index(lab.folder / "wheels").items():
@@ -51,4 +51,4 @@ async def test_a_job_that_imports_meshnode_gets_the_nodes_python_and_a_warning(l
     (minor, _), log = await run(lab, await lab.start("host"), f"import meshnode\n{SHOW}")
     assert minor == str(sys.version_info.minor)
     assert f"the project's Python 3.{older} failed here, so it is not used" in log
-    assert "Python>=3.15" in log, "uv names the cause"
+    assert "Python>=3.14" in log, "uv names the cause"
