@@ -196,7 +196,8 @@ class _Walk:
     def _add_class(self, kind: type) -> None:
         for base in (one for one in kind.__mro__ if self._is_users(one.__module__)):
             for name, member in list(vars(base).items()):
-                if isinstance(member, types.FunctionType) or not name.startswith(("__", "_abc_")):
+                is_method = isinstance(member, types.FunctionType) and name != "__annotate_func__"  # a generated one
+                if is_method or not name.startswith(("__", "_abc_")):
                     self._pending[_label(base.__module__, f"{base.__qualname__}.{name}")] = member
 
     def _add_globals(self, namespace: dict[str, Any], read: frozenset[str], names: frozenset[str]) -> None:

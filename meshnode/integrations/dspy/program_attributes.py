@@ -82,7 +82,7 @@ def _put_all(module: Any, changes: list[Any], classes: Classes) -> None:
         if type(change) is not list or len(change) != 2:
             raise InvalidInput("a program change must be [path, operation]")
         # Copy, because decoding aliases sets and arrays, and the same changes are applied to two programs.
-        path, end = decode(change[0], classes), copy.deepcopy(decode(change[1], classes))
+        path, end = decode(change[0], classes), decode(copy.deepcopy(change[1]), classes)
         put(module, path, end)
 
 
