@@ -299,8 +299,9 @@ class FileRuns(Runs):
             return []
         file = self._directory / run_id / "finished.jsonl"
         try:
-            with file.open("rb") as opened:
-                return [_read_at(opened, entry.offset) for entry in entries]
+            with file.open("rb", buffering=0) as opened:
+                lines = (os.pread(opened.fileno(), entry.size, entry.offset) for entry in entries)
+                return [msgspec.json.decode(line, type=Finished) for line in lines]
         except OSError as error:
             raise _storage_error(file, error) from None
 
@@ -352,11 +353,6 @@ def _lines[T](file: Path, kind: type[T], start: int = 0) -> Iterator[tuple[int, 
         raise StorageError(f"{file}, at byte {offset}: damaged ({error}); restore it, or remove the run") from None
     except OSError as error:
         raise _storage_error(file, error) from None
-
-
-def _read_at(opened: BinaryIO, offset: int) -> Finished:
-    opened.seek(offset)
-    return msgspec.json.decode(opened.readline(), type=Finished)
 
 
 def _cut_torn_line(opened: BinaryIO) -> None:
