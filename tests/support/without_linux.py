@@ -34,5 +34,6 @@ sys.addaudithook(lambda event, args: _check(args[0]) if event in ("open", "os.li
 os.stat, os.readlink = _checked(os.stat), _checked(os.readlink)
 for name in ("waitid", "pidfd_open", "fdatasync", "memfd_create", "RWF_DSYNC", "posix_fallocate", "sched_getaffinity"):
     vars(os).pop(name, None)
+os.process_cpu_count = os.cpu_count  # as without `sched_getaffinity`
 vars(time).pop("CLOCK_BOOTTIME", None)
 ctypes.CDLL.prctl = lambda *_: -1

@@ -40,6 +40,10 @@ def in_process(method, function, text, *setup):
     with futures.ProcessPoolExecutor(1, multiprocessing.get_context(method), *setup) as pool:
         return pool.submit(function, text).result()
 
+def in_interpreters(text):  # in a process of its own, because Python crashes if it forks afterwards
+    with futures.InterpreterPoolExecutor(2) as pool:
+        return list(pool.map(len, [text, 'ab']))
+
 def in_child(text, *flags, **options):
     code = "import sys; sys.path.append('.'); import job; print(job.with_random(sys.argv[1]))"
     return subprocess.check_output([sys.executable, *flags, "-c", code, text], text=True, **options)
@@ -62,7 +66,7 @@ STEPS = (
     "in_child(last, env=dict(PYTHONPATH='data'))",
     "os.popen('PYTHONPATH=. python -c \"import job; print(job.with_numpy({n}))\"').read()",
     "list(futures.ThreadPoolExecutor(3).map(ask, last[:5]))",
-    "list(getattr(futures, 'InterpreterPoolExecutor', futures.ThreadPoolExecutor)(2).map(len, [last, 'ab']))",
+    "in_process('spawn', in_interpreters, last)",
     "asyncio.run(in_tasks(last))",
     "sorted((model, ask(last, model)) for model in random.SystemRandom().sample('abcd', 4))",
     "ask(f'{{last}}#{{uuid.uuid4()}}')",
