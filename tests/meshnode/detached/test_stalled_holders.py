@@ -1,12 +1,13 @@
-"""Reading a run outlasts a brief stall of the only node that has it."""
+"""Reading a run or inspecting a program outlasts a brief stall of the only node that has it."""
 
 import asyncio
 
 import pytest
 
 import meshnode
-from meshnode.detached import api
+from meshnode.core import fan_out
 from meshnode.errors import Unreachable
+from meshnode.evaluation.budget_check import inspect_program
 from tests.meshnode.detached.lab import EXAMPLES
 from tests.meshnode.detached.run_copies import finished
 from tests.support.waiting import until, wait_until
@@ -31,7 +32,7 @@ def sees_host(client, *states):
 
 @pytest.mark.parametrize("states_at_first", [("alive",), ("suspect",)])
 async def test_a_read_waits_for_a_holder_that_is_declared_dead_and_returns(client, monkeypatch, states_at_first):
-    monkeypatch.setattr(api, "RETURN_S", 60)
+    monkeypatch.setattr(fan_out, "RETURN_S", 60)
     run = await asyncio.to_thread(client.detached.get, "baseline")
     wait_until(sees_host(client, *states_at_first), "the host's first state")  # these waits block the host's loop
     result = asyncio.get_running_loop().run_in_executor(None, run.wait)
@@ -40,12 +41,24 @@ async def test_a_read_waits_for_a_holder_that_is_declared_dead_and_returns(clien
 
 
 async def test_a_read_gives_up_on_a_lost_holder_and_the_next_one_fails_at_once(lab, client, monkeypatch):
-    monkeypatch.setattr(api, "RETURN_S", 0.2)
+    monkeypatch.setattr(fan_out, "RETURN_S", 0.2)
     run = await asyncio.to_thread(client.detached.get, "baseline")
     await lab.nodes.crash("host")
     with pytest.raises(Unreachable, match="start one of these nodes"):
         await asyncio.to_thread(run.wait)
     await until(sees_host(client, "dead"))
-    monkeypatch.setattr(api, "RETURN_S", 3600)
+    monkeypatch.setattr(fan_out, "RETURN_S", 3600)
     with pytest.raises(Unreachable, match="none of them is alive"):
         await asyncio.to_thread(run.wait)
+
+
+async def test_a_program_is_described_although_its_only_node_stalls(client, monkeypatch):
+    def inspect():
+        return client._run(inspect_program(client._node.mesh, "echo", {}))
+
+    monkeypatch.setattr(fan_out, "RETURN_S", 60)
+    usual = await asyncio.to_thread(inspect)
+    assert any(usual)
+    found = asyncio.get_running_loop().run_in_executor(None, inspect)
+    wait_until(sees_host(client, "dead"), "the host's death")
+    assert await found == usual
