@@ -20,7 +20,7 @@ from pathlib import Path
 
 from meshnode.core.host.disk_reserve import is_nearly_full
 from meshnode.shipping.installer_settings import pip_variables
-from meshnode.shipping.requirements import Requirements
+from meshnode.shipping.requirements import MESHNODE_PYTHONS, Requirements
 from meshnode.shipping.versions import Versions, installed_packages, node_site_folders
 
 VENV = "venv"
@@ -123,7 +123,8 @@ def create_overlay(overlay: Path, entry: Path | None, needs: Requirements, paths
         _copy_scripts(entry / VENV, overlay)
         for template in (entry / _TEMPLATES).iterdir():
             (packages / template.name).write_bytes(template.read_bytes().replace(_CHECKOUT, os.fsencode(needs.folder)))
-        if any(cached.glob("meshnode-*.dist-info")):
+        copied = needs.active if needs.python == needs.active_python else None
+        if any(cached.glob("meshnode-*.dist-info")) and (copied is None or copied.python in MESHNODE_PYTHONS):
             uses_node = needs.python == sys.executable
             for name in _OWN_PACKAGES:
                 (packages / name).symlink_to(_SOURCE_ROOT / name)

@@ -164,9 +164,8 @@ class ProjectCache:
                 return replace(needs, active=None), None  # the node's packages may do; see `_shortfall`
             else:
                 if needs.preferred_python not in ("", choice.python):
-                    needs.warnings.append(
-                        f"the project's Python {needs.preferred_python} failed here, so it is not used"
-                    )
+                    python = f"the project's Python {needs.preferred_python}"
+                    needs.warnings.append(f"{python} failed here, so it is not used; the log says why")
                 return choice, base
 
     async def _install(self, needs: Requirements, on_output: Callable[[bytes], None], entry: Path) -> None:

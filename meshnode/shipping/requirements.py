@@ -31,6 +31,8 @@ from meshnode.shipping import package_files
 from meshnode.shipping.active_environment import ActiveEnvironment
 from meshnode.shipping.versions import distributions, node_site_folders
 
+MESHNODE_PYTHONS = SpecifierSet(">=3.14")
+_JOB_PYTHONS = SpecifierSet(">=3.8")  # those that can run a job's startup modules
 _INLINE_METADATA = re.compile(r"(?m)^# /// script$\s((?:^#(?: .*)?$\s)+?)^# ///$")
 _IMPORTS_MESHNODE = re.compile(r"""(?m)(?:^|")\s*(?:import (?:[\w. ]+, *)*|from )meshnode\b""")
 _MESHNODE_EXTRAS = re.compile(r"(?i)(?<![\w.-])meshnode *\[([\w, -]+)\]")
@@ -137,12 +139,13 @@ def _add_active_environment(needs: Requirements, active: ActiveEnvironment) -> N
     if is_own and is_same_python and not (needs.is_declared or needs.preferred_python):
         needs.active = None
         return
-    if "meshnode" not in needs.extra and "meshnode" in (
-        *active.imported,
-        *(() if needs.is_declared else active.packages),
-    ):
+    # An older environment has an older meshnode, which must not make the job change its Python, and so its requests.
+    has_meshnode = "meshnode" in active.packages and not needs.is_declared and active.python in MESHNODE_PYTHONS
+    if "meshnode" not in needs.extra and (has_meshnode or "meshnode" in active.imported):
         needs.extra.append("meshnode")
-    allowed = needs.allowed_pythons & f">=3.{_oldest_minor(needs)}"
+    allowed = needs.allowed_pythons & _JOB_PYTHONS
+    if "meshnode" in needs.extra and active.python not in MESHNODE_PYTHONS:
+        allowed = MESHNODE_PYTHONS
     if not allowed.contains(active.python):
         needs.warnings.append(f"your Python {active.minor} is not used, because the job needs {allowed}")
         return
@@ -277,7 +280,7 @@ def _add_python_version(needs: Requirements, folders: list[Path]) -> None:
     if match is None or int(match[2]) == sys.version_info.minor:
         return
     has_packages = needs.is_declared or needs.active is not None
-    if has_packages and int(match[2]) >= _oldest_minor(needs):
+    if has_packages and match[1] in (MESHNODE_PYTHONS if "meshnode" in needs.extra else _JOB_PYTHONS):
         needs.preferred_python = match[1]
     else:
         why = "is too old" if has_packages else "needs a list of packages, such as requirements.txt"
@@ -397,11 +400,6 @@ def _add_sources(needs: Requirements, settings: dict[str, Any], base: Path) -> N
                 _add_package(needs, member, is_editable=True)
     for place in options.get("find-links", []):
         _add_path(needs, base / place)
-
-
-def _oldest_minor(needs: Requirements) -> int:
-    """Return the oldest Python 3 that can run a job: meshnode's, or else that of the job's startup modules."""
-    return 14 if "meshnode" in needs.extra else 8
 
 
 def _add_python(needs: Requirements, versions: str | None) -> None:

@@ -36,5 +36,6 @@ def require_gepa() -> None:
         import_module(f"{__name__}.adapter")
     except ImportError:
         raise ConfigError(
-            "reflection needs gepa 0.1.4 or later; on Python 3.14, pip install -U 'gepa<0.2' dspy, or search without it"
+            "reflection needs gepa 0.1.4 or later, which Python 3.15 lacks; "
+            "pip install -U 'gepa<0.2' dspy with Python 3.14, or search without it"
         ) from None

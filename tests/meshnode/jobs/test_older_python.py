@@ -1,12 +1,15 @@
 """A project may name a Python that is older than meshnode's."""
 
+import asyncio
 import os
 import subprocess
 import sys
+from functools import partial
 
 import pytest
 from uv import find_uv_bin
 
+from meshnode.jobs import api
 from tests.meshnode.jobs.lab import log_of
 from tests.meshnode.shipping.wheels import local_index, write_files
 
@@ -52,3 +55,18 @@ async def test_a_job_that_imports_meshnode_gets_the_nodes_python_and_a_warning(l
     assert minor == str(sys.version_info.minor)
     assert f"the project's Python 3.{older} failed here, so it is not used" in log
     assert "Python>=3.14" in log, "uv names the cause"
+
+
+async def test_an_earlier_meshnode_in_the_submitters_environment_does_not_change_the_python(lab, older, monkeypatch):
+    for name in (".python-version", "requirements.txt"):
+        (lab.folder / "project" / name).unlink()
+    environment = lab.folder / "environment"
+    create = [find_uv_bin(), "venv", "--quiet", "--no-project", "--python", f"3.{older}", environment]
+    await asyncio.to_thread(subprocess.check_call, create)
+    metadata = "Metadata-Version: 2.1\nName: meshnode\nVersion: 0.9.0\n"
+    installed = {"meshnode-0.9.0.dist-info/METADATA": metadata, "meshnode/__init__.py": "VERSION = 'earlier'"}
+    write_files(environment / f"lib/python3.{older}/site-packages", installed)
+    monkeypatch.setattr(api, "package", partial(api.package, python=str(environment / "bin/python")))
+    script = "import sys\nprint('RESULT', sys.version_info.minor, __import__('mesh' + 'node').VERSION)"
+    found, log = await run(lab, await lab.start("host"), script)
+    assert found == [older, "earlier"], log
