@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import time
 from bisect import bisect_left, insort
 from collections import OrderedDict
@@ -196,6 +197,13 @@ class MemberDirectory:
                 del self._followers[peer]
 
         return stop
+
+    def dead_for_s(self, node_id: str) -> float:
+        """See `Mesh.dead_for_s`."""
+        member = self._by_id.get(node_id)
+        if member is None or member.state == "left":
+            return math.inf
+        return 0.0 if _is_live(member) else time.monotonic() - self._gone_at.get(node_id, -math.inf)
 
     def raise_if_gone(self, node_id: str) -> None:
         """Raise a descriptive Unreachable if the member is dead or has left."""

@@ -1,6 +1,7 @@
 """Reading a run or inspecting a program outlasts a brief stall of the only node that has it."""
 
 import asyncio
+import threading
 
 import pytest
 
@@ -26,39 +27,52 @@ async def client(lab):
     await asyncio.to_thread(client.close)
 
 
-def sees_host(client, *states):
-    return lambda: any(one.name == "host" and one.state in states for one in client.members())
+def sees_host(client, state):
+    return lambda: any(one.name == "host" and one.state == state for one in client.members())
 
 
-@pytest.mark.parametrize("states_at_first", [("alive",), ("suspect",)])
-async def test_a_read_waits_for_a_holder_that_is_declared_dead_and_returns(client, monkeypatch, states_at_first):
+def during_stall(client, monkeypatch, first_state, work):
+    """Block the host's loop until the client has declared it dead, and begin the work in the given state."""
+    is_waiting = threading.Event()
+    dead_for_s = client._node.mesh.dead_for_s
     monkeypatch.setattr(fan_out, "RETURN_S", 60)
-    run = await asyncio.to_thread(client.detached.get, "baseline")
-    wait_until(sees_host(client, *states_at_first), "the host's first state")  # these waits block the host's loop
-    result = asyncio.get_running_loop().run_in_executor(None, run.wait)
+    monkeypatch.setattr(client._node.mesh, "dead_for_s", lambda peer: is_waiting.set() or dead_for_s(peer))
+    wait_until(sees_host(client, first_state), "the host's first state")
+    result = asyncio.get_running_loop().run_in_executor(None, work)
     wait_until(sees_host(client, "dead"), "the host's death")
-    assert len((await result).results) == len(EXAMPLES)
+    wait_until(is_waiting.is_set, "the wait for the host", within_s=30)
+    return result
 
 
-async def test_a_read_gives_up_on_a_lost_holder_and_the_next_one_fails_at_once(lab, client, monkeypatch):
+@pytest.mark.parametrize("first_state", ["alive", "suspect", "dead"])
+async def test_a_read_waits_for_a_holder_that_is_declared_dead_and_returns(client, monkeypatch, first_state):
+    run = await asyncio.to_thread(client.detached.get, "baseline")
+    result = await during_stall(client, monkeypatch, first_state, run.wait)
+    assert len(result.results) == len(EXAMPLES)
+
+
+async def test_a_read_gives_up_on_a_lost_holder(lab, client, monkeypatch):
     monkeypatch.setattr(fan_out, "RETURN_S", 0.2)
     run = await asyncio.to_thread(client.detached.get, "baseline")
     await lab.nodes.crash("host")
     with pytest.raises(Unreachable, match="start one of these nodes"):
         await asyncio.to_thread(run.wait)
-    await until(sees_host(client, "dead"))
+
+
+async def test_a_read_does_not_wait_for_a_holder_that_has_left(lab, client, monkeypatch):
     monkeypatch.setattr(fan_out, "RETURN_S", 3600)
+    run = await asyncio.to_thread(client.detached.get, "baseline")
+    await lab.nodes.running.pop("host").stop()
+    await until(sees_host(client, "left"))
     with pytest.raises(Unreachable, match="none of them is alive"):
         await asyncio.to_thread(run.wait)
 
 
-async def test_a_program_is_described_although_its_only_node_stalls(client, monkeypatch):
+@pytest.mark.parametrize("first_state", ["alive", "dead"])
+async def test_a_program_is_described_although_its_only_node_stalls(client, monkeypatch, first_state):
     def inspect():
         return client._run(inspect_program(client._node.mesh, "echo", {}))
 
-    monkeypatch.setattr(fan_out, "RETURN_S", 60)
     usual = await asyncio.to_thread(inspect)
     assert any(usual)
-    found = asyncio.get_running_loop().run_in_executor(None, inspect)
-    wait_until(sees_host(client, "dead"), "the host's death")
-    assert await found == usual
+    assert await during_stall(client, monkeypatch, first_state, inspect) == usual
