@@ -47,7 +47,8 @@ def vendor():
 def user(tmp_path):
     """A shell outside the tested system, in a folder with the README's project and `script.py`."""
     # With other packages than the hosts', each job would first try to download the differences.
-    run("rm -rf /opt/meshnode; docker run --rm --network none --entrypoint tar meshnode -c /opt/meshnode | tar -xC /")
+    folders = "/opt/meshnode /opt/image-python"
+    run(f"rm -rf {folders}; docker run --rm --network none --entrypoint tar meshnode -c {folders} | tar -xC /")
     shell = Shell(tmp_path, Path("/opt/meshnode"), tempfile.gettempdir())
     save_project(shell)
     (shell.folder / "script.py").write_text(SCRIPT)
