@@ -83,6 +83,7 @@ async def catch_up(mesh: Mesh) -> bool:
     A leader that is only slow is waited for, because it would commit a cancellation of the wrong "last" run. Raises
     NoLeader if it stays silent.
     """
+    await mesh.state.freshness.wait()  # a node that has just started has no last known ones
     for attempts_left in reversed(range(CATCH_UP_ATTEMPTS)):
         try:
             await mesh.state.barrier("linearizable", POLL_S)

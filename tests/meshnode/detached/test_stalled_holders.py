@@ -2,11 +2,13 @@
 
 import asyncio
 import threading
+import time
 
 import pytest
 
 import meshnode
 from meshnode.core import fan_out
+from meshnode.detached import status
 from meshnode.errors import Unreachable
 from meshnode.evaluation.budget_check import inspect_program
 from tests.meshnode.detached.lab import EXAMPLES
@@ -76,3 +78,17 @@ async def test_a_program_is_described_although_its_only_node_stalls(client, monk
     usual = await asyncio.to_thread(inspect)
     assert any(usual)
     assert await during_stall(client, monkeypatch, first_state, inspect) == usual
+
+
+async def test_a_lookup_waits_for_the_first_state_of_a_new_client(lab, monkeypatch):
+    lab.gate.set()
+    host = await lab.start("host")
+    run = await finished(host, EXAMPLES, name="baseline")
+    client = await asyncio.to_thread(meshnode.connect, host.ready["gossip"])
+    monkeypatch.setattr(status, "POLL_S", 0.1)
+    try:
+        found = asyncio.get_running_loop().run_in_executor(None, client.detached.get, "baseline")
+        time.sleep(0.3)  # noqa: ASYNC251 - the host's stall, which outlasts one poll
+        assert (await found).id == run.id
+    finally:
+        await asyncio.to_thread(client.close)
