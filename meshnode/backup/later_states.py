@@ -1,4 +1,4 @@
-"""Finds what a data directory knows of the time after a backup, and keeps its revocations and newer runs.
+"""Finds what a data directory knows of the time after a backup, and keeps its revocations, spending and newer runs.
 
 Each state that the directory still has counts: the current one, and those that earlier restores have set aside. A
 state is later than the backup if its log index is, because indexes also grow from one epoch to the next.
@@ -15,8 +15,10 @@ import msgspec
 from msgspec.structs import replace
 
 from consensus.machines.composite import Machine
+from consensus.machines.ledger import NONE, Limit
 from consensus.machines.runs import ACTIVE, RunRecord
 from meshnode.errors import MeshError
+from meshnode.models.limits.user_accounts import COPY_SUFFIX, copies_of_default, default_limits
 from meshnode.state.wal.disaster_recovery import salvage_machine
 from meshnode.state.wal.epochs import RAFT, state_directories
 
@@ -74,6 +76,24 @@ def keep_revocations(machine: Machine, later: LaterStates, created: float) -> Ke
     added = [key for key in newest if key.created_at > created and not machine.api_keys.with_digest(key.digest)]
     machine.api_keys.restore(msgspec.msgpack.encode(kept + [replace(key, expires_at=key.created_at) for key in added]))
     return KeyChanges(revoked, [key.user for key in added])
+
+
+def keep_spending(machine: Machine, later: LaterStates) -> None:
+    """Charge the later spending to a backup's budgets.
+
+    First add the accounts that would otherwise come back with nothing spent: those in the nodes' configuration, which a
+    restore does not change, and a new user's copy of the default.
+    """
+    if not later.machines:
+        return
+    ledger = machine.ledger
+    for name, account in later.machines[0].ledger:
+        if account.configured != NONE:
+            ledger.set_limit(Limit(name, account.configured, "configuration"))
+    for state in reversed(later.machines):
+        for copy in copies_of_default(state.ledger):
+            ledger.set_limit(Limit(copy, default_limits(ledger, copy.removesuffix(COPY_SUFFIX))))
+        ledger.keep_spending(state.ledger, machine.log_ms)
 
 
 def keep_newer_runs(machine: Machine, later: LaterStates, node_id: str, stored: Collection[str]) -> set[str]:

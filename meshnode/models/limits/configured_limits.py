@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 
 from consensus.machines.ledger import NONE, Limit, Rules
 from meshnode.core.audit import Actor, acting_as, audit
@@ -21,13 +21,31 @@ BARRIER_S = 5.0
 
 
 class ConfiguredLimits:
-    """The configured limits that wait to be committed. no_leader: returns the error for a mesh without a leader."""
+    """The configured limits that wait to be committed. no_leader: returns the error for a mesh without a leader.
+
+    Attributes:
+        current: returns all limits in this node's configuration, by account.
+    """
 
     def __init__(self, mesh: Mesh, no_leader: Callable[[], NoLeader]) -> None:
         self._mesh = mesh
         self._no_leader = no_leader
-        self.pending: dict[str, Rules] = {}
+        self.current: Callable[[], Mapping[str, Rules]] = dict
+        self._pending: dict[str, Rules] = {}
+        self._jumped_from = 0
         self._audited: dict[str, Rules] = {}  # concurrent requests may all commit a limit, but only one logs it
+
+    @property
+    def pending(self) -> dict[str, Rules]:
+        """The limits to commit, by account. Each snapshot is checked, because that of a restore may lack some."""
+        machine = self._mesh.state.machine
+        if machine.jumped_from != self._jumped_from:
+            self._jumped_from = machine.jumped_from
+            for account, rules in self.current().items():
+                known = machine.ledger.get(account)
+                if known is None or known.configured != rules:
+                    self.add(account, rules, is_known=False)
+        return self._pending
 
     def add(self, account: str, rules: Rules, is_known: bool) -> None:
         """Queue configured limits to be committed. Affected requests wait for the commit.
@@ -35,7 +53,7 @@ class ConfiguredLimits:
         is_known: the account had configured limits before, which may need to be removed.
         """
         if rules != NONE or is_known:
-            self.pending[account] = rules
+            self._pending[account] = rules
             self._audited.pop(account, None)
 
     def lacks(self, account: str, rules: Rules) -> bool:

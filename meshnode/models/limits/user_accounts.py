@@ -34,11 +34,11 @@ async def accounts_of_user(state: State, account: str, *, is_paid: bool) -> list
             )
         return []
     copy = account.lower() + COPY_SUFFIX
-    if _unset_part(ledger, account) == (ledger.rules(copy) or NONE):
+    if default_limits(ledger, account) == (ledger.rules(copy) or NONE):
         return [*ledger.spellings(account), copy]
     await state.barrier("linearizable", COMMIT_S)  # an outdated default must not overwrite the copy
     ledger = state.machine.ledger
-    if (wanted := _unset_part(ledger, account)) != (ledger.rules(copy) or NONE):
+    if (wanted := default_limits(ledger, account)) != (ledger.rules(copy) or NONE):
         if ledger.get(copy) is None and len(ledger) >= MAX_ACCOUNTS_WITH_COPIES:
             raise InvalidInput("too many users have the default limit; set it again after `--user '*' --end`")
         await commit_limit(state, Limit(copy, wanted))
@@ -51,7 +51,7 @@ def copies_of_default(ledger: Ledger) -> list[str]:
     return [name for name, _ in ledger if name.startswith(USER) and name.endswith(COPY_SUFFIX)]
 
 
-def _unset_part(ledger: Ledger, account: str) -> Rules:
+def default_limits(ledger: Ledger, account: str) -> Rules:
     """Return the limits of the default that the user's own accounts do not set."""
     if (default := ledger.rules(DEFAULT)) is None:
         return NONE

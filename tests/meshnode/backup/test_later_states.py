@@ -9,10 +9,14 @@ import time
 import pytest
 
 from consensus.machines.api_keys import AddKey, ApiKey, RevokeKey
-from consensus.machines.ledger import NONE, Limit, Rules, Take, Want
+from consensus.machines.ledger import NANO, NONE, Limit, Rules, Take, Want
 from meshnode.backup.restore import restore_backup, verify_backup
+from meshnode.models.limits.user_accounts import DEFAULT, accounts_of_user
+from meshnode.models.request_types import Call
 from meshnode.state.wal.disaster_recovery import forget
 from tests.meshnode.backup.backups import file_of, take
+from tests.meshnode.models.limits.budgets import vendor as vendor
+from tests.support.waiting import until
 
 ACCOUNT = "user alice"
 
@@ -30,7 +34,7 @@ class Server:
         await self.nodes.running.pop("a").stop()
 
     async def restore(self, backup):
-        if self.nodes.running:
+        if "a" in self.nodes.running:
             await self.stop()
         file, url = io.BytesIO(file_of(*backup)), f"sqlite:///{self.folder}/runs.db"
         restored = await asyncio.to_thread(restore_backup, file, verify_backup(file), self.data, url)
@@ -47,18 +51,18 @@ class Server:
             digest = hashlib.sha256(f"{user} {time.time()}".encode()).digest()
             await self.propose(AddKey(ApiKey(user, digest, time.time())))
 
-    async def spend(self, total, more=0):
+    async def spend(self, total, more=0, account=ACCOUNT):
         """Report a gateway's total spending, and return how much more of the budget it gets."""
         self.serial += 1
-        period = self.node.mesh.state.machine.ledger.period(ACCOUNT, 0)
-        want = Want(ACCOUNT, "money", total + more, total + more, total, period)
+        period = self.node.mesh.state.machine.ledger.period(account, 0)
+        want = Want(account, "money", total + more, total + more, total, period)
         return (await self.propose(Take("gateway", 1, self.serial, (want,)))).given[0].amount - total
 
     def valid_keys(self):
         return [key.user for key in self.node.mesh.state.machine.api_keys if not key.is_expired(time.time())]
 
-    def budget(self):
-        account = self.node.mesh.state.machine.ledger.get(ACCOUNT)
+    def budget(self, name=ACCOUNT):
+        account = self.node.mesh.state.machine.ledger.get(name)
         return sum(period.spent() for period in account.periods.values()), account.rules.money
 
 
@@ -139,3 +143,44 @@ async def test_spending_stays_under_the_limit_of_the_backup(server, is_recreated
     own = 0 if is_recreated else 70  # a gateway counts for each account by itself
     assert await server.spend(own, more=31) == 0
     assert await server.spend(own, more=30) == 30
+
+
+@pytest.mark.parametrize("has_default", [True, False])
+async def test_a_user_whose_first_request_followed_the_backup_is_charged_to_its_default(server, has_default):
+    if has_default:
+        await server.propose(Limit(DEFAULT, Rules(money=100)))
+    backup = await take(server.node)
+    await server.propose(Limit(DEFAULT, Rules(money=1000)))
+    [copy] = await accounts_of_user(server.node.mesh.state, ACCOUNT, is_paid=True)
+    await server.spend(70, account=copy)
+    for _ in range(2):
+        await server.restore(backup)
+        if has_default:
+            assert await accounts_of_user(server.node.mesh.state, ACCOUNT, is_paid=True) == [copy]
+            assert server.budget(copy) == (70, 100)
+        else:
+            assert not list(server.node.mesh.state.machine.ledger)
+
+
+async def test_a_budget_that_was_configured_after_the_backup_keeps_its_spending(server):
+    backup = await take(server.node)
+    await server.propose(Limit(ACCOUNT, Rules(money=100), "configuration"))
+    await server.spend(70)
+    await server.restore(backup)
+    assert server.budget() == (70, 100)
+
+
+@pytest.mark.parametrize("in_backup", [NONE, Rules(money=1000 * NANO)])
+async def test_a_survivor_commits_its_configured_budget_again_before_it_spends(server, vendor, in_backup):
+    await server.propose(Limit("model gpt", in_backup, "configuration"))
+    backup = await take(server.node)
+    models = {"gpt": vendor.models["gpt"] | {"budget_usd": 1e-6}}
+    survivor = await server.nodes.start("b", data_dir=server.folder / "b", models=models, voter="never")
+    call = Call("gpt", "chat", b'{"messages": [{"role": "user", "content": "5 tokens"}], "max_tokens": 5}')
+    assert (await survivor.models.ask(call)).status == 402
+    await server.stop()
+    shutil.rmtree(server.data / "raft")
+    restored = await server.restore(backup)
+    await until(lambda: survivor.mesh.state.machine.index >= restored.epoch, "the restored state")
+    assert (await survivor.models.ask(call)).status == 402
+    assert not vendor.stub.asked
