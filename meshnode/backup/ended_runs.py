@@ -20,7 +20,7 @@ from meshnode.detached.restored_runs import FAILED_LATER
 from meshnode.detached.stored_status import AwaitedHosts, part_in, status_in
 from meshnode.errors import InvalidInput, StorageError
 from meshnode.recovery import Reason
-from meshnode.storage.copies import STATUS_PART, Section
+from meshnode.storage.copies import STATUS_PART, Delta, Section
 from meshnode.storage.runs import Run
 from meshnode.storage.sql_copies import SqlCopies
 
@@ -40,9 +40,8 @@ class EndedRuns:
     records: their records with the later outcomes, by id. kept: those whose copy in this store is newer than the
     backup's. elsewhere: those whose copies are on other hosts.
 
-    Of the unfinished runs that have no such outcome: paused: those that must not continue by themselves, because they
-    are newer than the backup, a user has stopped them or their result is lost. awaited: the hosts that may know more,
-    by run.
+    paused: the unfinished runs without such an outcome that must not continue by themselves, because they are newer
+    than the backup, a user has stopped them or their result is lost. awaited: by run, the hosts that may know more.
     """
 
     records: dict[str, RunRecord] = field(default_factory=dict)
@@ -84,6 +83,9 @@ def find_ended_runs(
                 ended.elsewhere.add(run_id)
             elif later.status != "done":  # it has no newer files, as when it was still queued
                 ended.records[run_id] = replace(record, status=later.status, reason=later.reason)
+        awaited = _awaited_hosts(newest or record, store, own, states, servers)
+        if awaited.nodes:
+            ended.awaited[run_id] = awaited
         if run_id in ended.records or record.status not in UNFINISHED:
             continue
         if run_id in newer:
@@ -91,10 +93,7 @@ def find_ended_runs(
                 ended.kept.add(run_id)
             if not record.reason:
                 ended.paused.add(run_id)
-        awaited = _stored_awaited(store, run_id) or _other_hosts(newest or record, own, states, servers)
-        if awaited is not None:
-            ended.awaited[run_id] = awaited
-        if newest is not None and (_is_stopped_by_user(newest) or (newest.status == "done" and awaited is None)):
+        if newest is not None and (_is_stopped_by_user(newest) or (newest.status == "done" and not awaited.nodes)):
             ended.paused.add(run_id)
     for payer in {payer for run_id in ended.paused for payer in records.payers.get(run_id, ())} - ended.records.keys():
         if (job := records.get(payer)) is not None and job.status in ACTIVE:
@@ -106,30 +105,27 @@ def _is_stopped_by_user(record: RunRecord) -> bool:
     return record.status in ("cancelled", "deleted") or (record.status == "paused" and not record.reason)
 
 
-def _other_hosts(record: RunRecord, own: Copy, states: LaterStates, servers: dict[str, str]) -> AwaitedHosts | None:
-    """Return the hosts that may have a run's other copies. Nothing says which of them a new directory replaces."""
-    nodes = {copy.node for copy in record.copies if copy.store != own.store}
+def _awaited_hosts(
+    record: RunRecord, store: SqlCopies, own: Copy, states: LaterStates, servers: dict[str, str]
+) -> AwaitedHosts:
+    """Return the hosts that may have a run's other copies, including those that an earlier restore has not reached.
+
+    Nothing says which of them a new directory replaces.
+    """
+    earlier = status_in(_read(store, record.run_id, "parts", STATUS_PART - 1) or Delta()).awaited or AwaitedHosts([])
+    nodes = {*earlier.nodes, *(copy.node for copy in record.copies if copy.store != own.store)}
     if not states.is_complete and not record.has_copy_in(own.store):  # it may have moved to any of them
         nodes.update(servers)
     nodes.discard(own.node)
-    return AwaitedHosts(sorted(nodes), names=servers) if nodes else None
-
-
-def _stored_awaited(store: SqlCopies, run_id: str) -> AwaitedHosts | None:
-    """Return the hosts for which a run is still waiting after an earlier restore."""
-    try:
-        awaited = status_in(store.read(run_id, "parts", STATUS_PART - 1)).awaited
-    except StorageError as error:
-        if error.reason in (Reason.NO_COPY, Reason.DAMAGED):
-            return None
-        raise
-    return None if awaited is None else replace(awaited, has_paused=False)
+    return AwaitedHosts(sorted(nodes), names=earlier.names | servers)
 
 
 def _has_ended_since(record: RunRecord, later: RunRecord) -> bool:
     if later.status == "done":
         return record.status != "done" or record.score != later.score  # a retry can change the score
-    return record.status in ACTIVE and later.status in ("failed", "cancelled")
+    if later.status == "cancelled":
+        return record.status in (*UNFINISHED, "failed")
+    return later.status == "failed" and record.status in ACTIVE
 
 
 def _stored_outcome(
@@ -137,21 +133,17 @@ def _stored_outcome(
 ) -> RunRecord | None:
     """Return the record with the outcome of the store's copy, if that has ended since the backup and is intact."""
     run_id = record.run_id
-    try:
-        run = store.load_run(run_id)
-        status = status_in(store.read(run_id, "parts", STATUS_PART - 1))
-        is_canceled = status.is_canceled and record.status in UNFINISHED
-        has_ended = run.state != "running" and (saved is None or _is_newer(SavedRun(run, status.epoch), saved))
-        if not has_ended and not is_canceled:
-            return None
-        if run.state == "done" and part_in(store.read(run_id, "parts", RESULT - 1), RESULT) is None:
-            return None  # its owner stopped before it had stored the result
-    except InvalidInput:
+    history = _read(store, run_id, "history")
+    if history is None or history.run is None:
         return None
-    except StorageError as error:
-        if error.reason in (Reason.NO_COPY, Reason.DAMAGED):
-            return None
-        raise
+    run = history.run
+    status = status_in(_read(store, run_id, "parts", STATUS_PART - 1) or Delta())
+    is_canceled = status.is_canceled and record.status in UNFINISHED
+    has_ended = run.state != "running" and (saved is None or _is_newer(SavedRun(run, status.epoch), saved))
+    if not has_ended and not is_canceled:
+        return None
+    if run.state == "done" and part_in(_read(store, run_id, "parts", RESULT - 1) or Delta(), RESULT) is None:
+        return None  # its owner stopped before it had stored the result
     if not _is_intact(store, run_id):
         return None
     if later is not None and later.status in (("done",) if run.state == "done" else ("failed", "cancelled")):
@@ -178,13 +170,23 @@ def _is_newer(stored: SavedRun, saved: SavedRun) -> bool:
 def _is_intact(store: SqlCopies, run_id: str) -> bool:
     """Read a whole copy, and return whether it exists and is undamaged."""
     sections: tuple[Section, ...] = ("parts", "rows")
+    for section in sections:
+        after: int | None = -1
+        while after is not None:
+            page = _read(store, run_id, section, after)
+            if page is None:
+                return False
+            after = page.last
+    return True
+
+
+def _read(store: SqlCopies, run_id: str, section: Section, after: int = -1) -> Delta | None:
+    """Return a page of a run's copy, or None if that is missing or damaged."""
     try:
-        for section in sections:
-            after: int | None = -1
-            while after is not None:
-                after = store.read(run_id, section, after).last
+        return store.read(run_id, section, after)
+    except InvalidInput:
+        return None
     except StorageError as error:
         if error.reason in (Reason.NO_COPY, Reason.DAMAGED):
-            return False
+            return None
         raise
-    return True

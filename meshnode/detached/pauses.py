@@ -21,7 +21,7 @@ from meshnode.models.limits.budget_refusals import BudgetRefusal, advised_limit,
 from meshnode.models.limits.run_budget import account_of_run, advised_run_budget
 
 #: The start of the reason for a pause with the cause `RESTORE`.
-AWAITING_HOSTS = "it may have ended after the restored backup, on a host that has not responded: "
+AWAITING_HOSTS = "it may have ended after the restored backup, on a host that did not respond in time: "
 
 
 class PauseCause(enum.StrEnum):
@@ -62,7 +62,7 @@ _ADVICE: Mapping[str, str] = {
     PauseCause.UNMETERED_REQUEST: "submit it again with --reuse {run} and the option that the reason names",
     PauseCause.LIMIT: "after raising that limit, continue with `meshnode runs resume {run}`",
     PauseCause.INTERRUPTIONS: "after fixing that, continue with `meshnode runs resume {run}`",
-    PauseCause.RESTORE: "start that host, or continue without it with `meshnode runs resume {run}`",
+    PauseCause.RESTORE: "start those that are down; if one is lost, then continue with `meshnode runs resume {run}`",
     PauseCause.UNKNOWN: "continue with `meshnode runs resume {run}`; if its budget is used up, raise --budget-usd",
 }
 

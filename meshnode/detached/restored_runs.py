@@ -5,6 +5,7 @@ node keeps a copy that is not listed until it has compared that with a listed on
 
 The restore also stores which nodes may have other copies (`AwaitedHosts`). Until they respond, an unfinished run is
 paused and gets no second copy, because either would replace their result. A user who resumes it ends that wait.
+A run that has ended keeps the list, so that a resume or a retry waits too.
 """
 
 from __future__ import annotations
@@ -50,9 +51,10 @@ async def defer_to_other_hosts(mesh: Mesh, record: RunRecord, writer: CopyWriter
     own = await read_state(mesh, mesh.me.node_id, record.run_id)
     awaited = own.status.awaited
     is_running = record.status == "running"
-    if awaited is None or record.status not in UNFINISHED or (is_running and awaited.has_paused):
+    if awaited is None or (is_running and awaited.has_paused):
         awaited = AwaitedHosts([])
-    await _wait_until_alive(mesh, awaited)
+    if record.status in UNFINISHED:
+        await _wait_until_alive(mesh, awaited)
     states = await read_states(mesh, _peers(mesh), record.run_id)
     later = [one for one in states.replies.values() if _replaces(record, one, own)]
     if own.outcome in ("done", "cancelled") and record.status in UNFINISHED and not record.retry_failed:
@@ -70,7 +72,9 @@ async def defer_to_other_hosts(mesh: Mesh, record: RunRecord, writer: CopyWriter
             await mesh.state.propose(ReportRun(record.run_id, record.epoch, "paused", reason))
             status = replace(own.status, awaited=replace(awaited, has_paused=True))
             await writer.write(Delta(parts=[status_part(status)]))
-        return True
+        return record.status in UNFINISHED
+    if own.status.awaited is not None:
+        await writer.write(Delta(parts=[status_part(replace(own.status, awaited=None))]))
     if is_awaiting_hosts(record):
         await _resume(mesh, record)
         return True
@@ -121,9 +125,8 @@ async def _defer_to(mesh: Mesh, record: RunRecord, own: CopyState, later: CopySt
     """List only the latest copy of a claimed run, report its outcome, and make its holder the owner."""
     run_id = record.run_id
     copy = Copy((await mesh.request(later.node, IdentifyStore(), timeout_s=READ_S)).id, later.node)
-    status = replace(later.status, has_budget=later.status.has_budget or own.status.has_budget)
-    if later.outcome is None:
-        status = replace(status, awaited=own.status.awaited)
+    has_budget = later.status.has_budget or own.status.has_budget
+    status = replace(later.status, has_budget=has_budget, awaited=own.status.awaited)
     if status != later.status:
         write = WriteCopy(run_id, copy.store, fence_of(record.epoch), Delta(parts=[status_part(status)]))
         await mesh.request(later.node, write, timeout_s=READ_S)

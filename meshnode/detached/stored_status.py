@@ -140,7 +140,7 @@ class StatusWriter:
             self._live.waiting_since = None if stored.progress is None else stored.progress.waiting_since
             stored = replace(stored, epoch=self._record.epoch, refusals=(), pause=None)
             stored = replace(stored, spec=self._record.spec, has_budget=has_budget)
-        await self._save(replace(stored, awaited=None))
+        await self._save(stored)
 
     async def watch(self) -> None:
         """Time the run's waits and store its progress periodically, until cancelled."""

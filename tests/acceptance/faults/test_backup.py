@@ -84,7 +84,9 @@ def test_a_backup_brings_everything_back_on_another_host(cluster: Cluster, tmp_p
     names = {run["name"] for run in get(spare.http, "/data/runs")}
     assert names == {"nightly", "baseline", "finished", "running", "later"}
     gate.touch()
-    wait_until(lambda: "has not responded" in at("desktop", "runs", "status", "running"), "a pause for the lost host")
+    wait_until(
+        lambda: "did not respond in time" in at("desktop", "runs", "status", "running"), "a pause for the lost host"
+    )
     at("desktop", "runs", "resume", "running")
     for job in ("finished", "running"):
         at("desktop", "runs", "wait", job, "--out", str(tmp_path / job))

@@ -4,6 +4,7 @@ import asyncio
 
 import pytest
 
+from consensus.machines.runs import ReportRun
 from meshnode.detached import restored_runs
 from meshnode.detached.redundancy import SWEEP_S
 from meshnode.errors import MeshError
@@ -52,9 +53,23 @@ async def test_the_result_of_a_later_retry_stays_and_a_later_backup_replaces_an_
         assert (await (await node.detached.get(run.id)).wait(), ended.records) == (expected, {})
 
 
-async def test_a_canceled_run_stays_canceled(lab, server, monkeypatch):
+async def stop_as(status, node, run):
+    """Make a run in progress paused or failed."""
+    if status == "failed":
+        await until(lambda: node.detached.ownership.owns(run.id) and run.status == "running", "its start")
+        await node.mesh.state.propose(ReportRun(run.id, record_of(node, run).epoch, "failed", "its app broke"))
+    else:
+        await run.pause()
+    await until(lambda: not node.detached.ownership.owns(run.id), "the stored status")
+
+
+@pytest.mark.parametrize("before", ["running", "paused", "failed"])
+async def test_a_canceled_run_stays_canceled(lab, server, monkeypatch, before):
     monkeypatch.setattr("meshnode.detached.ownership.CANCEL_GRACE_S", 0.0)
+    monkeypatch.setattr("meshnode.detached.ownership.PAUSE_GRACE_S", 0.0)
     run = await submit(server)
+    if before != "running":
+        await stop_as(before, server, run)
     backup = await take(server)
     await run.cancel()
     node, _ = await restore(lab, backup)
@@ -201,6 +216,60 @@ async def test_a_run_waits_for_the_result_on_its_other_host(lab, server, mirrore
     assert (await handle.wait(), lab.calls) == (result, calls)
 
 
+async def restore_ended_run(lab, server, run, before):
+    """Restore a run that is failed or done in the backup, while its better result is on the stopped node b."""
+    if before == "failed":
+        await stop_as("failed", server, run)
+    else:
+        lab.errors[21] = ValueError("once")
+        lab.gate.set()
+        await run.wait()
+    backup = await take(server)
+    lab.errors.clear()
+    lab.gate.set()
+    await run.resume(retry_failed=before == "done")
+    result = await run.wait()
+    await lab.nodes.running.pop("b").stop()
+    node, _ = await restore(lab, backup, loses_state=True, loses_store=True)
+    return node, result
+
+
+@pytest.mark.parametrize("before", ["failed", "done"])
+async def test_a_resume_or_a_retry_of_an_ended_run_waits_for_its_other_host_too(lab, server, mirrored, before):
+    node, result = await restore_ended_run(lab, server, mirrored, before)
+    calls = lab.calls.copy()
+    await lab.start("c", data_dir=lab.folder / "c")
+    await until(lambda: len(holders_of(node, mirrored)) == 2, "a second copy, which does not wait")
+    await (await node.detached.get(mirrored.id)).resume(retry_failed=before == "done")
+    handle = await paused_for_hosts(node, mirrored)
+
+    await lab.start("b", data_dir=lab.folder / "b")
+    await until(lambda: record_of(node, mirrored).status == "done", "the result")
+    assert (await handle.wait(), lab.calls) == (result, calls)
+
+
+async def test_a_second_resume_continues_a_failed_run_without_its_lost_host(lab, server, mirrored):
+    node, _ = await restore_ended_run(lab, server, mirrored, "failed")
+    await (await node.detached.get(mirrored.id)).resume()
+    handle = await paused_for_hosts(node, mirrored)
+    await until(lambda: not node.detached.ownership.owns(mirrored.id), "the stored pause")
+    await handle.resume()
+    assert (await handle.wait()).score == 75.0
+
+
+async def test_an_ended_run_no_longer_waits_for_a_host_that_has_responded(lab, server, mirrored):
+    lab.errors[21] = ValueError("once")
+    lab.gate.set()
+    await mirrored.wait()
+    node, _ = await restore(lab, await take(server))
+    await until(lambda: len(holders_of(node, mirrored)) == 2, "the second copy")
+    await lab.nodes.running.pop("b").stop()
+    lab.errors.clear()
+    handle = await node.detached.get(mirrored.id)
+    await handle.resume(retry_failed=True)
+    assert (await handle.wait()).score == 75.0
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("was_paused", [False, True])
 async def test_a_third_host_does_not_displace_the_awaited_copy(lab, server, mirrored, was_paused):
@@ -246,7 +315,7 @@ async def test_a_new_disk_also_waits_for_a_server_that_had_no_copy_at_the_backup
     await lab.nodes.running.pop("c").stop()
     node = await restore_on_new_disk(lab, backup)
     await paused_for_hosts(node, mirrored)
-    assert record_of(node, mirrored).reason.endswith("has not responded: c")
+    assert record_of(node, mirrored).reason.endswith("did not respond in time: c")
 
 
 @pytest.mark.parametrize("trigger", ["host returns", "user resumes"])
@@ -279,7 +348,7 @@ async def test_a_new_disk_waits_for_all_hosts_and_keeps_the_later_rows_of_one(la
     await until(lambda: not server.detached.ownership.owns(run.id), "the stored status")
     await lab.nodes.running.pop("b").stop()
     node, _ = await restore(lab, backup, loses_state=True, loses_store=True)
-    with pytest.raises(MeshError, match="has not responded: b, the former a;") as raised:
+    with pytest.raises(MeshError, match="did not respond in time: b, the former a;") as raised:
         await (await paused_for_hosts(node, run)).wait()
     assert raised.type is MeshError
 
