@@ -345,9 +345,12 @@ class Ledger:
 
     def keep_spending(self, later: Ledger, log_ms: int) -> None:
         """Take over the greater spending from a later ledger, which must not be used afterward. The limits stay."""
+        self._state.made = max(self._state.made, later._state.made)
         for name, account in (self._state.accounts | self.closed).items():
             if (newer := later.find(name)) is None:
                 continue
+            if not account.periods:  # such as one that the restore has added; the later leases stay valid
+                account.number = newer.number
             for index, period in newer.periods.items():
                 # The leases of a recreated account belong to other period ids, so only their spending counts.
                 kept = period if newer.number == account.number else Period(gone=period.spent())

@@ -20,14 +20,15 @@ from consensus.machines.runs import ACTIVE, RunRecord
 from meshnode.errors import MeshError
 from meshnode.models.limits.user_accounts import COPY_SUFFIX, copies_of_default, default_limits
 from meshnode.state.wal.disaster_recovery import salvage_machine
-from meshnode.state.wal.epochs import RAFT, state_directories
+from meshnode.state.wal.epochs import INDEX_GAP, RAFT, state_directories
 
 
 @dataclass(frozen=True)
 class LaterStates:
     """A data directory's states since a backup, newest first.
 
-    is_complete: they include the current one, undamaged.
+    is_complete: they include the current one and one of the backup's epoch, both undamaged. Without the latter, the
+    directory knows only what an earlier restore gave it.
     """
 
     machines: Sequence[Machine]
@@ -49,15 +50,17 @@ class KeyChanges:
 def read_later_states(data_dir: Path, mesh_id: str, node_id: str, backup_index: int) -> LaterStates:
     """Read as much of a stopped node's states as is intact, since damage may be the reason for the restore."""
     machines: list[Machine] = []
-    is_complete = False
+    has_current = False
+    has_same_epoch = False
     for directory in state_directories(data_dir, mesh_id):
         with suppress(MeshError, OSError):
             machine, is_intact = salvage_machine(directory, mesh_id, node_id)
             if machine.index >= backup_index:
                 machines.append(machine)
-                is_complete |= is_intact and directory.name == RAFT
+                has_current |= is_intact and directory.name == RAFT
+                has_same_epoch |= is_intact and machine.index < backup_index + INDEX_GAP
     machines.sort(key=lambda machine: machine.index, reverse=True)
-    return LaterStates(machines, is_complete)
+    return LaterStates(machines, has_current and has_same_epoch)
 
 
 def keep_revocations(machine: Machine, later: LaterStates, created: float) -> KeyChanges:

@@ -108,8 +108,9 @@ async def test_a_data_directory_that_is_older_than_the_backup_changes_nothing(se
     await server.add_keys("alice")
     backup = await take(server.node)
     server.data = server.folder / "old"
-    restored = await server.restore(backup)
-    assert (server.valid_keys(), restored.knows_later_state) == (["alice"], False)
+    for _ in range(2):
+        restored = await server.restore(backup)
+        assert (server.valid_keys(), restored.knows_later_state) == (["alice"], False)
 
 
 @pytest.mark.parametrize("fault", ["damaged log", "state set aside"])
@@ -184,3 +185,15 @@ async def test_a_survivor_commits_its_configured_budget_again_before_it_spends(s
     await until(lambda: survivor.mesh.state.machine.index >= restored.epoch, "the restored state")
     assert (await survivor.models.ask(call)).status == 402
     assert not vendor.stub.asked
+
+
+async def test_spending_counts_once_after_the_restore_of_an_older_and_then_a_newer_backup(server):
+    older = await take(server.node)
+    await server.propose(Limit("user bob", Rules(money=100)))  # so the older one numbers its accounts differently
+    await server.propose(Limit(ACCOUNT, Rules(money=100), "configuration"))
+    newer = await take(server.node)
+    await server.spend(30)
+    for backup in (older, newer):
+        await server.restore(backup)
+    assert await server.spend(30, more=70) == 70
+    assert server.budget() == (30, 100)
