@@ -47,8 +47,10 @@ def vendor():
 def user(tmp_path):
     """A shell outside the tested system, in a folder with the README's project and `script.py`."""
     # With other packages than the hosts', each job would first try to download the differences.
-    folders = "/opt/meshnode /opt/image-python"
-    run(f"rm -rf {folders}; docker run --rm --network none --entrypoint tar meshnode -c {folders} | tar -xC /")
+    container = run("docker create meshnode").strip()
+    for folder in ("/opt/meshnode", "/opt/image-python"):
+        run(f"rm -rf {folder}; docker cp {container}:{folder} /opt")  # tar fails if the overlay renumbers an inode
+    run(f"docker rm --volumes {container}")
     shell = Shell(tmp_path, Path("/opt/meshnode"), tempfile.gettempdir())
     save_project(shell)
     (shell.folder / "script.py").write_text(SCRIPT)
