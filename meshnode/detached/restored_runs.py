@@ -117,7 +117,9 @@ async def _wait_until_alive(mesh: Mesh, awaited: AwaitedHosts) -> None:
 
 async def _resume(mesh: Mesh, record: RunRecord) -> None:
     await mesh.state.barrier("linearizable")
-    if mesh.state.machine.runs.get(record.run_id) == record:  # no user has paused it meanwhile
+    now = mesh.state.machine.runs.get(record.run_id)
+    # A user may have paused it meanwhile. Its list of copies does not matter, and a returning host changes that.
+    if now is not None and (now.epoch, now.status, now.reason) == (record.epoch, record.status, record.reason):
         await mesh.state.propose(ControlRun(record.run_id, "resume"))
 
 
@@ -125,8 +127,9 @@ async def _defer_to(mesh: Mesh, record: RunRecord, own: CopyState, later: CopySt
     """List only the latest copy of a claimed run, report its outcome, and make its holder the owner."""
     run_id = record.run_id
     copy = Copy((await mesh.request(later.node, IdentifyStore(), timeout_s=READ_S)).id, later.node)
-    has_budget = later.status.has_budget or own.status.has_budget
-    status = replace(later.status, has_budget=has_budget, awaited=own.status.awaited)
+    status = replace(later.status, has_budget=later.status.has_budget or own.status.has_budget)
+    if later.outcome != "done":
+        status = replace(status, awaited=own.status.awaited)
     if status != later.status:
         write = WriteCopy(run_id, copy.store, fence_of(record.epoch), Delta(parts=[status_part(status)]))
         await mesh.request(later.node, write, timeout_s=READ_S)
