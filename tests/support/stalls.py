@@ -12,15 +12,18 @@ import threading
 import time
 
 import pytest
+import uvloop
 
 MAX_JUMP_S = 0.3
 RATE = 6  # the n-th callback has a jump with probability RATE / (n + 10)
 
 _monotonic, _run = time.monotonic, asyncio.Handle._run
+_uvloop_time = uvloop.Loop.time
 _random = random.Random()
 _ahead_s = 0.0
 
 time.monotonic = lambda: _monotonic() + _ahead_s  # at import, before any module binds the name
+uvloop.Loop.time = lambda loop: _uvloop_time(loop) + _ahead_s  # a blocking client's loop, whose clock must agree
 
 
 @pytest.hookimpl(wrapper=True)
