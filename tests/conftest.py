@@ -161,7 +161,7 @@ def pytest_make_collect_report(collector: pytest.Collector) -> Generator[None, A
 
 @pytest.hookimpl(wrapper=True)
 def pytest_collection() -> Generator[None, Any, Any]:
-    """Exclude the collected tests and their libraries from garbage collection. Later objects stay tracked."""
+    """Exclude the collected tests and their libraries from garbage collection."""
     gc.disable()
     try:
         return (yield)
@@ -221,6 +221,9 @@ def _isolated(request: pytest.FixtureRequest) -> Iterator[None]:
 
     This is one fixture because each further one costs seconds over the whole suite.
     """
+    # A collection that visits the objects of earlier tests can stall this one's nodes until they count as dead.
+    gc.collect()
+    gc.freeze()
     random.seed(request.node.nodeid)
     chance.seed(f"mesh {request.node.nodeid}")
     os.environ.pop("MESHNODE_TLS_CA_FILE", None)  # `--tls-ca` exports it
