@@ -24,8 +24,9 @@ def redis_server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RedisServ
 
 
 @pytest.fixture
-async def nodes() -> AsyncIterator[Nodes]:
-    nodes = Nodes()
+async def nodes(request: pytest.FixtureRequest) -> AsyncIterator[Nodes]:
+    """In-process nodes. Slow tests run on a busy machine, so they get the default gossip profile."""
+    nodes = Nodes("lan" if request.node.get_closest_marker("slow") else "local")
     try:
         yield nodes
     finally:

@@ -33,13 +33,13 @@ async def crash(*nodes: meshnode.Node) -> None:
 class Nodes:
     """Nodes by name; the first founds the mesh, the others join it.
 
-    gossip_profile: "local" detects crashes quickly, but suspects a member after 0.25 s, which a busy machine can cause.
-    Set it to "lan" in a test that needs every member to stay alive.
+    gossip_profile: "local" detects crashes quickly, but it suspects a member after 0.25 s and declares it dead after
+    about 1.5 s, which a busy machine can cause. Set it to "lan" in a test that needs every member to stay alive.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, gossip_profile: str = "local") -> None:
         self.running: dict[str, meshnode.Node] = {}
-        self.gossip_profile = "local"
+        self.gossip_profile = gossip_profile
 
     def __getitem__(self, name: str) -> meshnode.Node:
         return self.running[name]

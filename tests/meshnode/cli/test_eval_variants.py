@@ -31,7 +31,7 @@ async def node(tmp_path, monkeypatch):
     monkeypatch.setenv("MESHNODE_RUNTIME_DIR", str(tmp_path / "run"))
     app = package.App()  # not at module level, so that the workers are threads
     app.program("qa")(lambda: answer)
-    nodes = Nodes()
+    nodes = Nodes("lan")
     yield await nodes.start("a", app=app, workers=1, http=True)
     await nodes.close()
 

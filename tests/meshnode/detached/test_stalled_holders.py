@@ -22,7 +22,7 @@ pytestmark = pytest.mark.slow
 async def client(lab):
     """A client with a loop of its own, in a mesh whose only node has finished a run."""
     lab.gate.set()
-    host = await lab.start("host")
+    host = await lab.start("host", gossip_profile="local")
     await finished(host, EXAMPLES, name="baseline")
     client = await asyncio.to_thread(meshnode.connect, host.ready["gossip"], gossip_profile="local")
     yield client

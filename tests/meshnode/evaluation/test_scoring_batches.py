@@ -20,7 +20,7 @@ OPTIONS = {"predictions": True, "keep": False, "metric": ["quick", "further"]}
 async def node(monkeypatch):
     """A node whose first metric calls `node.faults[n]` for example n. `node.tasks` counts the scoring tasks."""
     monkeypatch.setattr(scoring_batches, "QUICK_S", 60.0)  # on any machine
-    app, nodes, score_batch = meshnode.App(), Nodes(), runner.score_batch
+    app, nodes, score_batch = meshnode.App(), Nodes("lan"), runner.score_batch
 
     @app.metric("quick")
     def quick(example, prediction, trace=None):

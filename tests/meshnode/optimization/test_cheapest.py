@@ -59,7 +59,7 @@ async def nodes(stub, tmp_path, monkeypatch):
     monkeypatch.setenv("MESHNODE_RUNS", f"sqlite:///{tmp_path}/runs.db")
     prices = {"small": 1, "big": 20}
     models = {name: {"base": stub.base, "price_input": usd, "price_output": usd} for name, usd in prices.items()}
-    started = Nodes()
+    started = Nodes("lan")
     await started.start("a", app=app, models=models, workers=1)
     yield started
     await started.close()

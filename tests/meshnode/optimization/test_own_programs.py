@@ -126,7 +126,7 @@ def test_cached_rows_do_not_lower_the_price_of_1000_calls(server):
 
 @pytest.mark.slow
 async def test_a_client_with_the_only_copy_of_the_app_knows_its_predictors(server):
-    nodes = Nodes()
+    nodes = Nodes("lan")
     try:
         await nodes.start("a", models={"small": {"base": server.base}})
         client = await nodes.start("b", app=app, role="client")

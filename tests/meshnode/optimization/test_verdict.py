@@ -134,7 +134,7 @@ async def test_a_budget_that_ends_at_any_request_keeps_the_best_candidate(tmp_pa
     rows = [{"n": n, "answer": "yes"} for n in range(16)]
     options = {"instructions": ["best", "second"], "max_demos": 0, "target": TARGET, "test": rows[4:]}
     options["runs"] = f"sqlite:///{tmp_path}/db"
-    nodes = Nodes()
+    nodes = Nodes("lan")
     async with Stub(respond) as stub:
         try:
             models = {"small": {"base": stub.base, "price_input": 0, "price_output": 100}}
