@@ -7,6 +7,7 @@ import json
 from concurrent.futures import ThreadPoolExecutor
 from email.utils import formatdate
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import httpx
@@ -146,8 +147,7 @@ def test_retry_after_is_a_time_or_a_date(
     monkeypatch: pytest.MonkeyPatch, headers: dict[str, str], wait_s: float
 ) -> None:
     waited: list[float] = []
-    monkeypatch.setattr("time.sleep", waited.append)
-    monkeypatch.setattr("time.time", lambda: 1_000_000.0)
+    monkeypatch.setattr("examples.model.time", SimpleNamespace(sleep=waited.append, time=lambda: 1_000_000.0))
     response = httpx.Response(200, json={"choices": [{"message": {"content": "x"}}]})
     assert model_of(httpx.Response(429, headers=headers), response).ask("?") == "x"
     assert waited == [0.0, wait_s]
