@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import gc
 import os
 import shutil
 import signal
@@ -369,7 +368,6 @@ def short_path() -> Iterator[Path]:
 async def test_closing_leaves_no_process_socket_or_file(short_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("tempfile.tempdir", str(short_path))
     own = psutil.Process()
-    gc.collect()  # so that leftovers of earlier tests are not closed during this one
     children, files = set(own.children()), own.num_fds()
     async with WorkerPool(app, workers=2):
         assert names_in(short_path)
