@@ -9,8 +9,7 @@ from tests.support.waiting import until
 
 @pytest.fixture
 async def mesh():
-    nodes = Nodes()
-    nodes.gossip_profile = "lan"
+    nodes = Nodes("lan")
     await nodes.start("caller")
     yield nodes
     await nodes.close()
