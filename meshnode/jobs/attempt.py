@@ -67,7 +67,7 @@ class ReplayReport(msgspec.Struct):
 
     recorded: responses stored before it began. replayed: those that it asked for again. requested: new responses.
     has_diverged: it sent other requests than the earlier attempts did. failed: requests that ended in an error.
-    masked: replayed responses whose request had another time, random code or job folder. difference: if it has
+    masked: replayed responses whose request had another random code or job folder. difference: if it has
     diverged, a heading and a diff of its first new request against the nearest recorded one.
     may_repeat_samples: only earlier releases set it.
     """

@@ -536,7 +536,7 @@ def describe_replay(report: ReplayReport) -> str:
     """Return one line on how much an attempt replayed."""
     recorded = counted(report.recorded, "recorded response")
     line = f"replayed {report.replayed:,} of {recorded}, and requested {report.requested:,}"
-    return f"{line}; {report.masked:,} matched only with another time, id or folder" if report.masked else line
+    return f"{line}; {report.masked:,} matched only with another id or folder" if report.masked else line
 
 
 def _is_notebook(script: str | None) -> bool:

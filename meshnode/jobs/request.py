@@ -79,7 +79,7 @@ class JobOptions(TypedDict, total=False):
         stdin: the text that the command reads, for example with `input()`.
         direct: servers, as `HOST[:PORT][/PATH]`, whose requests bypass the gateway, and so the budget and replay.
         keep: files, folders or patterns that a restarted script gets back.
-        exact_replay: replay no response to a request that had another time, random code or job folder.
+        exact_replay: replay no response to a request that had another random code or job folder.
         economy: claim the vendors' discounts for flex tiers and cached prompts.
         economy_for_s: the running time after which the job stops waiting for flex, 8 hours by default; it implies
             `economy`.

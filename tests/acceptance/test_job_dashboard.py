@@ -125,7 +125,7 @@ def test_a_job_that_diverges_shows_its_first_new_request(vendor, cluster, page, 
     (project := tmp_path / "project").mkdir()
     (project / "job.py").write_text(
         ASK_FOR_TEXT.replace("small", "gpt-4o-mini")
-        + "import sys, time\nask(f'At {time.time()}')\nask(f'Say {sys.argv[1]}')"
+        + "import sys, uuid\nask(f'For {uuid.uuid4()}')\nask(f'Say {sys.argv[1]}')"
     )
     save_keys(key := tmp_path / "mesh.key", KeyFile((make_key(),)))
     cluster.environment |= {"OPENAI_API_KEY": "made-up-key", "OPENAI_BASE_URL": vendor}
@@ -140,7 +140,7 @@ def test_a_job_that_diverges_shows_its_first_new_request(vendor, cluster, page, 
     visit(page, f"http://{host.http}/runs")
     page.locator("#run-rows").get_by_role("link", name="onerror").click()
     expect(page.locator("#difference-text")).to_contain_text(f"+messages[0].content: Say {MARKUP}")
-    expect(page.locator("#about-figures")).to_contain_text("with another time, id or folder1")
+    expect(page.locator("#about-figures")).to_contain_text("with another id or folder1")
     assert not page.locator("main img").count()
     assert not complaints
 

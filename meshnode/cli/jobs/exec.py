@@ -45,7 +45,7 @@ _REPEATED_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGPIP
 @click.option(
     "--direct", metavar="SERVER", multiple=True, help="Leave requests to this server or route out of budget and replay."
 )
-@click.option("--exact-replay", is_flag=True, help="Replay only if a request's times and random ids match too.")
+@click.option("--exact-replay", is_flag=True, help="Replay only if a request's random ids match too.")
 @click.option("--economy", is_flag=True, help="Pay less and wait longer: use flex tiers and prompt caches.")
 @click.option(
     "--proxy/--no-proxy",
@@ -130,7 +130,7 @@ def _report(result: JobResult, spent: Spent | None, budget_usd: float | None, *,
     for line in replay.difference.split("\n")[1:]:
         _say(line)
     replayed = f", {replay.replayed:,} of {replay.recorded:,} replayed" if replay.recorded else ""
-    masked = f" ({replay.masked:,} with another time or id)" if replay.masked else ""
+    masked = f" ({replay.masked:,} with another id)" if replay.masked else ""
     cost = dollars_spent(spent.usd, spent.lacks) + plus_unconfirmed(spent.unconfirmed_usd) if spent else dollars(0.0)
     limit = "with no budget" if budget_usd is None else f"of {dollars(budget_usd)}"
     responses = counted(replay.requested, "new response") + replayed + masked

@@ -21,7 +21,8 @@ def lines_of(request: str, values: Sequence[OwnValue]) -> list[str]:
     """Return a line for each field of a JSON request and each line of its strings, with own values by their kind."""
     request = essential_body(request.encode(errors="replace")).decode()
     for kind, text in sorted(set(values), key=lambda value: -len(value.text)):
-        request = request.replace(text, f"<{kind if kind.startswith(FILE_KIND) else kind.split()[0]}>")
+        if not kind.startswith("time"):  # masked in stored rows only
+            request = request.replace(text, f"<{kind if kind.startswith(FILE_KIND) else kind.split()[0]}>")
     with suppress(ValueError, RecursionError):
         return list(_flatten(json.loads(request), ""))
     return request.splitlines()

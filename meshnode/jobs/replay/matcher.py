@@ -94,7 +94,7 @@ class Matcher:
             index, is_counted = claimed
             row = await journal.read(index)
             recording = self._codec.decode(row)
-            is_masked = bool(recording.values) and not row.digest.startswith(key.exact)
+            is_masked = not row.digest.startswith(key.exact) and row.digest.endswith(key.masked)
             body: bytes | None = recording.response.body
             if is_masked:
                 body = recording.response.with_values(recording.values, key.values, key.call.body)
@@ -110,7 +110,7 @@ class Matcher:
             elif recording.values and not is_masked and _has_replaced_file(recording.values, key.values):
                 rejection = f"row {index}, but its uploaded file had other content"
             elif body is None:
-                rejection = f"row {index}, but its response depends on the earlier time, id or folder"
+                rejection = f"row {index}, but its response depends on the earlier id or folder"
             else:
                 if is_counted:
                     report.replayed += 1
@@ -195,7 +195,7 @@ class Matcher:
             if (row := await self._nearest(lines)) is not None:
                 diff = await asyncio.to_thread(difference.unified_diff, self._lines_of(row), lines)
                 heading = f"the first new request (+) differs from the nearest unused one, row {row.index} (-)"
-                unseen = "only in its API, or in the form of a time, id or folder"
+                unseen = "only in its API, or in the form of an id or folder"
                 self._report.difference = readable("\n".join([heading, *(diff or [unseen])]))
 
     async def _nearest(self, lines: list[str]) -> Finished | None:

@@ -2,7 +2,7 @@
 
 The hooks append JSON lines to the file `notes`:
 
-    ["code", CODE]   ["time", TEXT, LAYOUT]   ["zone", SECONDS]     values of this attempt, which are not stored
+    ["code", CODE]                                                  a random code of this attempt, which is not stored
     ["choice", "seed", SITE, VALUE]                                 adds to the choices of a site in the script
     ["choice", "order", SITE, POSITION, VALUE]                      replaces them from that position on
     ["warning", TEXT]                                               a warning that the hooks have printed
@@ -112,8 +112,6 @@ class Notes:
                 match msgspec.json.decode(line):
                     case ["code", str(code)]:
                         self.own_values.add_code(code)
-                    case ["time", str(text), str(layout)]:
-                        self.own_values.add_time(text, layout)
                     case ["warning", str(text)]:
                         self._warnings.add(text, is_shown=True)
                     case ["hooked port", int(port)] if len(self.hooked_ports) < MAX_CONNECTION_NOTES:
@@ -124,8 +122,6 @@ class Notes:
                         self.baml_processes.add(pid)
                     case ["cache hit"]:
                         self.cache_hits += 1
-                    case ["zone", int(offset_s)]:
-                        self.own_values.add_zone(offset_s)
                     case ["choice", "seed", str(), int()] | ["choice", "order", str(), int(), [int(), float()]]:
                         self._add_choice(line + b"\n")
 

@@ -32,7 +32,6 @@ _is_bookkeeping = re.compile(
     r"|reasoning\w*|thinking|signature|summary|encrypted_content"
 ).fullmatch
 _UNEDITABLE = re.compile(r"logprobs|thinking|reasoningContent")  # computed from the text, or signed by the vendor
-_CLOCK_PARTS = re.compile(r"\d{4}-\d\d-\d\d|\d\d:\d\d(?::\d\d)?")
 
 
 @dataclass
@@ -143,8 +142,6 @@ def _remnants(old: Sequence[OwnValue], new: Sequence[OwnValue]) -> set[str]:
     for (kind, before), (_, after) in zip(old, new, strict=True):
         if kind.startswith("code"):
             found |= {before[:6], before[-6:], before[::-1][:6]} if before != after else set()
-        elif kind.startswith("time"):
-            found |= {*_CLOCK_PARTS.findall(before), *re.findall(r"(?<![\d:])\d\d:\d\d", before)}
         else:
             found |= {part for part in before.split("/") if len(part) >= 8}
     return {piece.lower() for piece in found}

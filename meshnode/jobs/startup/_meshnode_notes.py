@@ -1,7 +1,7 @@
 """Reports what the job's Python makes up to its gateway, and reads the choices of earlier attempts.
 
 The gateway masks the reported values when it matches requests; see `meshnode.jobs.replay.notes` for the files.
-The script always gets real random values and the real time.
+The script always gets real random values.
 """
 
 from __future__ import annotations
@@ -10,9 +10,7 @@ import functools
 import itertools
 import json
 import os
-import re
 import sys
-import time
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
@@ -22,11 +20,8 @@ from _meshnode_hooks import wrap  # type: ignore[import-not-found] # top-level i
 FOLDER = "_MESHNODE_JOB_NOTES"  # the variable that names the folder
 CODE_LENGTHS = range(8, 129)  # shorter ones occur in data by chance
 MAX_CODES = 500_000  # per process, to bound the file
-_MINUTE = re.compile(r"%-?[MTRXc]")
-_DAY = re.compile(r"%-?[deFDx]")
 
 _codes = itertools.count()
-_began_at = time.time()
 
 
 def note(*fields: object) -> None:
@@ -66,42 +61,8 @@ def _urandom(urandom: Callable[[int], bytes], size: int) -> bytes:
     return made
 
 
-def _strftime(strftime: Callable[..., str], layout: str, *moment: Any) -> str:
-    """Note the current time in any layout. `datetime` formats through this function too."""
-    text = strftime(layout, *moment)
-    if _MINUTE.search(layout):
-        fields = 5
-    elif _DAY.search(layout):
-        fields = 3
-    else:
-        return text
-    if 5 <= len(text) <= 200 and (zone := _zone_of(tuple(moment[0]) if moment else None, fields)):
-        _note_time(text, f"{re.sub(r'[0-9]{6}', '', layout)} {zone}")  # `datetime` has filled in the microseconds
-    return text
-
-
-def _zone_of(moment: Any, fields: int) -> str:
-    """Return "here" if this process ran at a moment, else the offset of a time zone in which it is now, if any."""
-    now = time.time()
-    if moment is None or any(
-        clock(_began_at)[:fields] <= moment[:fields] <= clock(now)[:fields] for clock in (time.localtime, time.gmtime)
-    ):
-        return "here"
-    if abs(moment[0] - time.gmtime(now).tm_year) > 1:
-        return ""
-    offset_s = round(time.mktime(time.struct_time((*moment[:8], -1))) + time.localtime(now).tm_gmtoff - now)
-    quarters, rest_s = divmod(offset_s + 2, 900)
-    return f"{quarters / 4:+g}" if rest_s <= 2 and abs(quarters) <= 14 * 4 else ""
-
-
-@functools.lru_cache(64)  # a logger formats the same second many times
-def _note_time(text: str, layout: str) -> None:
-    note("time", text, layout)
-
-
 def install() -> None:
-    """Hook the sources of random codes and formatted times."""
-    note("zone", time.localtime().tm_gmtoff)
+    """Hook the sources of random codes."""
     for module, name in (
         ("uuid", "uuid1"),
         ("uuid", "uuid4"),
@@ -112,4 +73,3 @@ def install() -> None:
         wrap(module, name, _code)
     wrap("os", "urandom", _urandom)
     os.urandom.__module__ = "os"  # where pickle must find it
-    wrap("time", "strftime", _strftime)

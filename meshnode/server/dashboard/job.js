@@ -59,7 +59,7 @@ class JobPage {
       ["requests", formatNumber(run.done)],
       run.failed && ["failed", formatNumber(run.failed)],
       replay && ["replayed", `${formatNumber(replay.replayed)} of ${formatNumber(replay.recorded)}${replay.has_diverged ? ", diverged" : ""}`],
-      replay?.masked && ["with another time, id or folder", formatNumber(replay.masked)],
+      replay?.masked && ["with another id or folder", formatNumber(replay.masked)],
       Number.isInteger(code) && ["exit code", String(code)],
       duration && ["duration", formatEta(duration)],
       result?.attempts && [`attempt ${result.attempts} on`, result.host],

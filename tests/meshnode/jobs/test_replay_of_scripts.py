@@ -13,12 +13,11 @@ pytestmark = pytest.mark.slow
 MADE_UP = """
 import datetime, pickle, secrets, subprocess, sys, tempfile, time, uuid
 
-far = datetime.datetime.now(datetime.timezone(datetime.timedelta(hours=-7)))
 of_child = subprocess.check_output([sys.executable, "-c", "import uuid; print(uuid.uuid4().hex[:10])"], text=True)
 values = [os.getcwd(), os.path.expanduser("~"), tempfile.mkdtemp(), uuid.uuid4(), of_child, secrets.token_hex(4)]
 values += [secrets.token_urlsafe(), os.urandom(8).hex(), time.time(), datetime.datetime.now()]
-values.append(f"{far:%A, %B %d um %I:%M:%S.%f %p ü}")
-pickle.dumps([os.urandom, time.strftime, uuid.uuid4])
+values.append(f"{datetime.datetime.now():%A, %B %d um %I:%M:%S.%f %p ü}")
+pickle.dumps([os.urandom, uuid.uuid4])
 for value in values:
     assert ask(f"Repeat {value}!") == f"Repeat {value}!"
 """
@@ -89,10 +88,10 @@ async def run(lab):
         yield run
 
 
-async def test_made_up_values_replay_as_this_attempts_unless_matching_is_exact(run):
+async def test_made_up_values_but_no_times_replay_as_this_attempts_unless_matching_is_exact(run):
     await run(MADE_UP, name="first")
     report, _ = await run(MADE_UP, reuse="first")
-    assert (report.replayed, report.masked, report.requested) == (11, 9, 0)  # a reuse has the same folder
+    assert (report.replayed, report.masked, report.requested) == (8, 6, 3)  # a reuse has the same folder
     report, _ = await run(MADE_UP, reuse="first", exact_replay=True)
     assert (report.replayed, report.requested, report.has_diverged) == (2, 9, True)
     assert "+messages[0].content: Repeat /" in report.difference

@@ -1,6 +1,7 @@
 """Which recorded response a request gets, and what the report says when it gets none."""
 
 import json
+import uuid
 from datetime import UTC, datetime
 
 import pytest
@@ -14,6 +15,12 @@ from meshnode.models.request_types import Answer, Call
 from tests.meshnode.jobs.replay.conftest import Job, chat, sample
 from tests.meshnode.models.stub import completion
 from tests.support.waiting import until
+
+
+def own_code(gateway):
+    code = str(uuid.uuid4())
+    gateway._journal.notes.own_values.add_code(code)
+    return code
 
 
 async def test_a_label_never_causes_a_miss(job: Job, monkeypatch) -> None:
@@ -30,18 +37,19 @@ async def test_requests_that_differ_in_a_masked_or_ignored_part_never_share_a_re
     found = []
     for _ in range(2):
         async with job.attempt() as gateway:
-            timed = [await chat(gateway, datetime.now(UTC).isoformat(), "cache None 0") for _ in range(2)]
+            coded = [await chat(gateway, f"{own_code(gateway)} {ending}", "cache None 0") for ending in "ab"]
             named = [await chat(gateway, caller="cache None 0", user=user) for user in "ab"]
-        found.append([one.text for one in timed + named])
+        found.append([one.text for one in coded + named])
     assert found[0] == found[1]
     assert (len(set(found[0])), gateway.report.replayed, gateway.report.masked) == (4, 4, 2)
 
 
-async def test_a_time_that_has_become_data_still_matches_exactly(job: Job) -> None:
+async def test_a_prompt_replays_only_for_the_same_time(job: Job) -> None:
     async with job.attempt() as gateway:
         await chat(gateway, then := datetime.now(UTC).isoformat())
     async with job.attempt() as gateway:
-        gateway._journal.notes.own_values._began_at += 60
+        await chat(gateway, datetime.now(UTC).isoformat())
+        assert gateway.report.replayed == 0
         await chat(gateway, then)
     assert (gateway.report.replayed, gateway.report.masked) == (1, 0)
 
@@ -104,7 +112,7 @@ async def test_the_report_shows_the_first_new_request_against_the_nearest_unused
             await chat(gateway, "unchanged")
             if ending == "Be brief.":
                 await chat(gateway, "something else")
-            await chat(gateway, f"At {datetime.now(UTC).isoformat()}\n{filler}{ending}")
+            await chat(gateway, f"For {own_code(gateway)}\n{filler}{ending}")
     heading, *lines = gateway.report.difference.split("\n")
     [removed], [added] = ([line for line in lines if line.startswith(sign)] for sign in "-+")
     assert "row 2" in heading

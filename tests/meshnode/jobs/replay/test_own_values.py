@@ -22,19 +22,17 @@ def masked(own, text):
     return [value.text for value in own.mask(json.dumps(text).encode())[1]]
 
 
-def test_times_of_the_attempt_are_masked_in_the_usual_forms():
+def test_no_form_of_the_current_time_is_masked():
     own, now = OwnValues({}), datetime.now(UTC)
     tokyo = now.astimezone(timezone(timedelta(hours=9)))
     for text in (now.isoformat(), str(now)[:19], str(now.date()), tokyo.isoformat(), time.ctime(), str(time.time())):
-        assert masked(own, f"It is {text}.") == [text.partition("+")[0]]
+        assert masked(own, f"It is {text}.") == []
 
 
 def test_data_that_looks_like_an_own_value_is_not_masked():
-    own, now = OwnValues({"project": Path("/jobs/run-1")}), datetime.now(UTC)
+    own = OwnValues({"project": Path("/jobs/run-1")})
     own.add_code(OLD)
-    own.add_time(str(now.date()), "%F")
-    times = [(now + timedelta(seconds=seconds)).isoformat() for seconds in (-90, 90, 3600, -86_400 * 3)]
-    for text in (*times, "2026-99-99", NEW, OLD[:7], "/jobs/run-12/a", str(int(time.time()) - 90), "9" * 30):
+    for text in (NEW, OLD[:7], "/jobs/run-12/a", "9" * 30):
         assert masked(own, text) == []
 
 
@@ -56,8 +54,7 @@ def test_a_repeated_code_differs_from_two_codes():
 def test_masking_loses_nothing_of_any_body():
     generator, own = random.Random(1), OwnValues({"tmp": Path("/t/a")})
     own.add_code(OLD)
-    own.add_time("10:20", "%R")
-    pieces = [OLD, OLD[:9], "/t/a", "10:20", "0", "T", " ", ":", "-", datetime.now(UTC).isoformat(), time.ctime(), "é"]
+    pieces = [OLD, OLD[:9], "/t/a", "0", " ", "://", "-", "é"]
     for _ in range(500):
         body = "".join(generator.choices(pieces, k=6))
         text, values = own.mask(body.encode())
@@ -120,11 +117,9 @@ def test_a_response_that_cannot_be_adapted_is_not_replayed(response):
     assert adapted(response) is None
 
 
-def test_a_response_that_tells_the_earlier_time_is_not_replayed():
-    times = "2026-03-01T10:20:30.5", "2026-03-01T11:00:00.1", "time second"
-    assert adapted(body({"text": "It is 10:20."}), *times) is None
-    for response in (body({"text": "On 2026-03-01", "created_at": "2026-03-01T10:20:31Z"}), aws("plain", "text")):
-        assert adapted(response, *times) == response.body
+def test_a_response_that_quotes_no_value_is_replayed_unchanged():
+    for response in (body({"text": "plain"}), aws("plain", "text")):
+        assert adapted(response) == response.body
 
 
 def choice(**message):
