@@ -9,15 +9,12 @@ too, use `meshnode.core.server_audit`.
 
 from __future__ import annotations
 
-import contextlib
 import logging
 import time
-from collections.abc import Callable, Iterator
-from contextvars import ContextVar
-from typing import Any, NamedTuple
-from urllib.parse import unquote
+from collections.abc import Callable
+from typing import Any
 
-from meshnode.core.host.user_directories import unix_user
+from meshnode.core.actor import Actor, acting_as, current_actor
 from meshnode.core.logs import get_logger
 
 REJECTION_WINDOW_S = 60.0
@@ -26,43 +23,6 @@ REJECTIONS_PER_WINDOW = 100
 
 # This logger has its own level, so that `log_level` cannot disable the audit log.
 _log = get_logger("meshnode.audit", level=logging.INFO)
-
-
-class Actor(NamedTuple):
-    """The author of a change.
-
-    name: the verified identity: "node-token", "shared-key", "user:NAME", "unix:NAME" or "anonymous".
-    client: the peer's IP address. claimed_user: the request's `From` header, which is not verified.
-    """
-
-    name: str
-    client: str = ""
-    claimed_user: str = ""
-
-
-_actor: ContextVar[Actor | None] = ContextVar("actor", default=None)
-
-
-def current_actor() -> Actor:
-    """Return the actor of the current HTTP request, or else this process's Unix user."""
-    return _actor.get() or Actor(f"unix:{unix_user()}")
-
-
-def current_user() -> str:
-    """Return the current actor's user name, which may be only claimed. Empty if it is unknown."""
-    actor = current_actor()
-    kind, _, name = actor.name.partition(":")
-    return name if kind in ("unix", "user") else unquote(actor.claimed_user)
-
-
-@contextlib.contextmanager
-def acting_as(actor: Actor) -> Iterator[None]:
-    """Attribute the changes made in this block to `actor`."""
-    token = _actor.set(actor)
-    try:
-        yield
-    finally:
-        _actor.reset(token)
 
 
 def audit(action: str, *, target: str, **details: Any) -> None:

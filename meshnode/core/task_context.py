@@ -9,6 +9,8 @@ from collections.abc import Awaitable, Callable, Mapping
 from contextvars import ContextVar
 from typing import Any, Protocol, TypeAlias
 
+from meshnode.core.actor import current_user
+from meshnode.core.host.user_directories import unix_user
 from meshnode.errors import InvalidInput
 
 #: The recursion limit for tools that run programs that call tools.
@@ -46,6 +48,13 @@ NO_OWNER: Owner = ("", "", "", "")
 UNKNOWN_USER = "?"
 #: The owner of the call on whose behalf this code calls tools and runs programs.
 call_owner: ContextVar[Owner] = ContextVar("call_owner", default=NO_OWNER)
+#: The user of the detached run or the `dspy.Evaluate` that this code works for.
+run_user: ContextVar[str] = ContextVar("run_user", default="")
+
+
+def paying_user() -> str:
+    """Return the user whose limits apply to an evaluation or a search that this code starts or works for."""
+    return call_owner.get()[3] or run_user.get() or current_user() or unix_user()
 
 
 def next_tool_depth(tool: str) -> int:
@@ -87,14 +96,18 @@ async def _await_at(depth: int, reply: Awaitable[Any]) -> Any:
 
 
 class TaskContext:
-    """Captures the current session and tool depth for the tasks that a caller submits."""
+    """Captures the current session, tool depth and user for the tasks that a caller submits.
 
-    __slots__ = ("_depth", "_session", "_user")
+    is_run: they belong to an evaluation or a search.
+    """
 
-    def __init__(self) -> None:
+    __slots__ = ("_fields", "_session")
+
+    def __init__(self, *, is_run: bool = False) -> None:
         self._session = current_session.get()
-        self._depth = tool_depth.get()
-        self._user = call_owner.get()[3]
+        self._fields: dict[str, Any] = {"depth": tool_depth.get(), "user": call_owner.get()[3]}
+        if not self._fields["user"] and (is_run or run_user.get()):
+            self._fields |= {"user": paying_user(), "is_batch": True}
 
     async def ready(self) -> None:
         """Wait for recent session writes, so that the first task sees them."""
@@ -103,7 +116,6 @@ class TaskContext:
 
     def task_fields(self) -> dict[str, Any]:
         """Return the context as `RunTask` fields."""
-        session, fields = self._session, {"depth": self._depth, **({"user": self._user} if self._user else {})}
-        if session is None:
-            return fields
-        return {**fields, "session": session.key, "variables": session.values()}
+        if self._session is None:
+            return dict(self._fields)
+        return {**self._fields, "session": self._session.key, "variables": self._session.values()}

@@ -13,6 +13,7 @@ import msgspec
 from msgspec.structs import replace
 
 from consensus.machines.runs import RunRecord
+from meshnode.core.task_context import run_user
 from meshnode.core.text.json_text import to_json
 from meshnode.detached import inputs
 from meshnode.detached.copy_writer import CopyWriter
@@ -30,7 +31,7 @@ from meshnode.programs.tasks.run_code import CODE, RunCode
 from meshnode.programs.tasks.run_context import run_context
 from meshnode.state.variables import Variables
 from meshnode.storage.copies import Delta, Part
-from meshnode.storage.runs import Checkpoint, Finished, Point, Run, State
+from meshnode.storage.runs import Checkpoint, Finished, Point, Run, State, user_in
 
 BATCH_BYTES = 4 << 20
 
@@ -99,6 +100,7 @@ async def execute(
     code = replace(msgspec.convert(settings[CODE], RunCode), run=run_id) if CODE in settings else None
     can_run_here = not options.pop(SHIPS_CODE, False) or can_run_code(mesh.me, options.get("tags", {}))
     is_budget_unchecked = record.budget is not None and BUDGET_CHECKED not in settings
+    run_user.set(user_in(record.spec.by))  # for this task only
     with closing(runs), run_context(code=code, is_budget_unchecked=is_budget_unchecked):
         result = await resume(Resumption(record, options, examples, runs, live, can_run_here))
     await writer.write(Delta(parts=[Part(inputs.RESULT, to_json(msgspec.to_builtins(result)))]))

@@ -120,8 +120,8 @@ def measurement_warnings(summary: Mapping[str, Any]) -> list[str]:
         rows = counted(count, "row")
         found.append(f"the metric {name} raised on {rows} and scored 0 there; their feedback has the error")
     if count := summary.get("infrastructure_failed"):
-        hint = RETRY_HINT.replace("RUN", summary["run"]) if "run" in summary else "try --wait-out-outages"
-        found.append(f"{counted(count, 'row')} failed because of a server or the network, not the program; {hint}")
+        hint = f"; {RETRY_HINT.replace('RUN', summary['run'])}" if "run" in summary else ""
+        found.append(f"{counted(count, 'row')} failed because of a server or the network, not the program{hint}")
     return found
 
 

@@ -80,10 +80,10 @@ class RunOptions(TypedDict, total=False):
         tags: only nodes that carry all of them are used.
         task_timeout_s: the timeout for one example; by default, the node's setting.
         name: a name to use instead of the run's id.
-        budget_usd: the spending limit on the mesh's models, for the run's whole life. Finished work is kept.
+        budget_usd: the spending limit on the mesh's models, for the run's whole life. Finished work is kept. A
+            resumed run inherits it.
         pin_variables: keep the values that the shared variables have at the start.
-        wait_out_outages: wait for an unavailable model server or for nodes, instead of recording failed rows or giving
-            up.
+        wait_out_outages: wait without a time limit for any unavailable service, and for nodes.
     """
 
     distributed: Annotated[Literal["auto"] | bool, _DISTRIBUTED]

@@ -11,15 +11,15 @@ from msgspec.structs import replace
 
 from meshnode.core.serialization import pack
 from meshnode.errors import AppError, MeshError
-from meshnode.evaluation.failures import is_infrastructure_failure
-from meshnode.evaluation.outages import PROBES, Accept, GiveUp, OutageDetector, Pause, Probe, Stage, Start, summarize
+from meshnode.evaluation.failures import is_infrastructure_failure, may_pass, outage_error, summarize
+from meshnode.evaluation.outages import PROBES, Accept, GiveUp, OutageDetector, Pause, Probe, Stage, Start
 from meshnode.evaluation.pending import PendingExample
 from meshnode.evaluation.results import Row
 from meshnode.evaluation.scheduler.effects import Effect
 from meshnode.evaluation.scheduler.plan import Plan
 from meshnode.programs.tasks.observation import TaskOptions
 from meshnode.programs.tasks.result import TaskError
-from meshnode.recovery import Reason, Retry, category_of_name
+from meshnode.recovery import Category, Reason, category_of_name
 
 PROBE = -1  # a probe's index in the plan
 
@@ -44,9 +44,11 @@ class GoodExamples(deque[GoodExample]):
 class OutageHandler:
     """Schedules one evaluation's examples.
 
-    pending: the evaluation's examples by index. options: those of its tasks. waits, gives_up: see `OutageDetector`.
+    pending: the evaluation's examples by index. options: those of its tasks.
+    good: those of the optimization that this is a trial of, if any. A trial in which nothing succeeds just fails.
+    max_wait_s: how long to hold the failures of servers and the network. With None, all failures are held, without a
+    limit. is_scored: the rows have scores.
     only_scores: the evaluation scores stored predictions, so probes must not run the program either.
-    repeats_server_failures: even without `waits`, hold the failures of servers and the network for a limited time.
     """
 
     def __init__(
@@ -55,26 +57,27 @@ class OutageHandler:
         perform: Callable[[Iterable[Effect]], None],
         pending: dict[int, PendingExample],
         options: TaskOptions | None,
-        good: GoodExamples,
+        good: GoodExamples | None,
         *,
-        waits: bool,
-        gives_up: bool,
+        max_wait_s: float | None,
+        is_scored: bool,
         only_scores: bool,
-        repeats_server_failures: bool = False,
     ) -> None:
-        is_bounded = repeats_server_failures and not waits
-        self.detector = OutageDetector(waits=waits or is_bounded, gives_up=gives_up, is_bounded=is_bounded)
+        self.detector = OutageDetector(gives_up=good is None and not only_scores, max_wait_s=max_wait_s)
         self._plan = plan
         self._perform = perform
         self._pending = pending
         self._options = options or TaskOptions()
-        self._good = good
-        self._waits = waits
+        self._good = GoodExamples() if good is None else good
+        self._is_trial = good is not None
+        self._waits = max_wait_s is None
+        self._holds = max_wait_s != 0
+        self._is_scored = is_scored
         self._only_scores = only_scores
         self._probed: list[GoodExample] = []  # a snapshot, so that repeated probes use the same example
         self._unprobed_metrics: set[str] = set()  # further metrics that fail on good examples too
         self._clock = asyncio.get_running_loop().time
-        self.hopeless: TaskError | None = None
+        self.hopeless: MeshError | None = None
 
     def add(self, index: int) -> None:
         """Run a pending example, now or after the outage."""
@@ -83,7 +86,7 @@ class OutageHandler:
 
     def note_success(self, pending: PendingExample, row: Row) -> None:
         """Remember an example for probes. One that succeeds amid failures may not need what is down."""
-        if not self._good or (self._waits and not self.detector.holds_failures):
+        if not self._good or (self._holds and not self.detector.holds_failures):
             original = None if pending.options is None else pending.options.original
             self._good.append(GoodExample(pending.example, pending.packed, pending.state, row.prediction, original))
             self._unprobed_metrics.update(row.failed_metrics)
@@ -91,10 +94,11 @@ class OutageHandler:
     def is_final(self, row: Row) -> bool:
         """Record an attempt's outcome, and return whether it is the example's row."""
         pending = self._pending[row.index]
-        error = row.error or self._error_of_further_metric(pending)
+        error = row.error or self.caught_error(row) or self._error_of_further_metric(pending)
+        stage = "program" if self.caught_error(row) else _stage_of(row)
         if row.index == PROBE:
             del self._pending[PROBE]
-            self.detector.probed(error, _stage_of(row))
+            self.detector.probed(error, stage)
             return False
         if error is None:
             self.detector.succeeded(row.index)
@@ -104,17 +108,31 @@ class OutageHandler:
             pending.discard_prediction()  # it may be what the metric rejects, and the program may have been fixed
             self.detector.repeat(row.index)
             return False
-        if not self.detector.failed(row.index, error, _stage_of(row), self._clock(), may_hold=self._may_hold(error)):
+        may_hold = self.must_pass(error) or self._may_hold(error)
+        must_pass = self.must_pass(row.error)  # a program's own fallback may be scored, if the server works otherwise
+        if not self.detector.failed(row.index, error, stage, self._clock(), may_hold=may_hold, must_pass=must_pass):
             return True
         pending.hold(row)
         return False
 
+    def caught_error(self, row: Row) -> TaskError | None:
+        """Return the failure of an attempt's last model request, if the program or the metric has caught it."""
+        reply = self._pending[row.index].reply
+        return reply.caught if self._holds and row.error is None and reply is not None else None
+
+    def must_pass(self, error: TaskError | None) -> bool:
+        """Return whether a failure says nothing about the program, and so must not be scored."""
+        if error is None or not (self._holds and self._is_scored and is_infrastructure_failure(error)):
+            return False
+        if not self._is_trial:
+            return True
+        # A server that passes the probes may well fail on a candidate's prompt, which must not end the search.
+        return bool(self._good) and category_of_name(error.code or error.type) is not Category.FAILED
+
     def _may_hold(self, error: TaskError) -> bool:
         if self._waits:
             return True
-        # Before any success, a rejected key or an unreachable server is more likely a wrong setting.
-        is_passing = category_of_name(error.code or error.type).retry is Retry.LATER
-        return is_infrastructure_failure(error) and (bool(self._good) or is_passing)
+        return self._holds and is_infrastructure_failure(error) and (bool(self._good) or may_pass(error))
 
     def _error_of_further_metric(self, pending: PendingExample) -> TaskError | None:
         """Return the error of a further metric that has worked before. It fails no row, but may be an outage."""
@@ -153,8 +171,15 @@ class OutageHandler:
                     if row.error is not None and row.error.code == Reason.BUILD_FAILED:
                         raise AppError(row.error.message, reason=Reason.BUILD_FAILED)
                     yield row
-                case GiveUp(error):
-                    self.hopeless = error
+                case GiveUp():
+                    self.hopeless = self._error_of(action)
+
+    def _error_of(self, end: GiveUp) -> MeshError:
+        if end.index is not None:
+            return outage_error(end.error, f"a server keeps failing on example {end.index}, though not on all")
+        if self._good or is_infrastructure_failure(end.error):
+            return outage_error(end.error)
+        return MeshError(f"no example succeeded, so the run was stopped; the last error was {summarize(end.error)}")
 
     def _probe(self, probe: Probe) -> PendingExample:
         if probe.number >= len(self._probed):
@@ -175,14 +200,9 @@ class OutageHandler:
         """Yield the held failures that a stopped run should store: those with a prediction, or all if it gave up."""
         for pending in list(self._pending.values()):
             row = pending.failure
-            if row is not None and (row.prediction is not None or self.hopeless):
+            if row is not None and (pending.kept is not None or (self.hopeless and row.error is not None)):
                 error = row.error or TaskError("MeshError", "a further metric failed", code=MeshError.code)
                 yield replace(row, score=0.0, error=replace(error, is_provisional=True))
-
-
-def nothing_succeeded(error: TaskError) -> str:
-    """Return the reason for ending a hopeless run."""
-    return f"no example succeeded, so the run was stopped; the last error was {summarize(error)}"
 
 
 def _stage_of(row: Row) -> Stage:

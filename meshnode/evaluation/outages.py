@@ -6,8 +6,9 @@ nothing is left to run, no new example starts while a probe repeats one that suc
     the probe fails alike   an outage: probe until it passes, then run all held examples again
     the probe passes        the examples are bad, unless the outage has just ended, which running one again shows
 
-An infrastructure failure is also retried by itself, a few times. While nothing has succeeded there is nothing to
-repeat, so examples from further on in the data (scouts) run instead. If they fail too, the run is hopeless.
+An infrastructure failure is also retried by itself, a few times. If it must not become a row, it is then parked until
+the other examples are done, and waited out. While nothing has succeeded there is nothing to repeat, so examples from
+further on in the data (scouts) run instead. If they fail too, the run is hopeless.
 """
 
 from __future__ import annotations
@@ -18,13 +19,18 @@ from dataclasses import dataclass
 from typing import Literal, TypeAlias
 
 from meshnode.core.backoff import backoff_delay
-from meshnode.evaluation.failures import is_infrastructure_failure
+from meshnode.evaluation.failures import (
+    FIRST_DELAY_S,
+    MAX_DELAY_S,
+    OUTAGE_WAIT_S,
+    is_infrastructure_failure,
+    may_pass,
+    summarize,
+)
 from meshnode.programs.tasks.result import TaskError
 from meshnode.recovery import Category, Reason, category_of_name
 
-FIRST_DELAY_S = 0.5
-MAX_DELAY_S = 5.0  # between probes; after ten times as long, a tenth of the outage so far
-MAX_PROBE_DELAY_S = 60.0
+MAX_PROBE_DELAY_S = 60.0  # the delay is MAX_DELAY_S, or a tenth of the outage so far
 BURST = 5  # held failures that trigger a probe; doubles each time the examples turn out to be bad
 MAX_BURST = 160
 CLEARED_BY = 8  # successes that show a failure to be isolated
@@ -36,7 +42,6 @@ HOPELESS_AFTER = 32  # failures without any success before scouts run
 SCOUTS = 32
 READ_AHEAD_S = 0.2  # lets the reader fill the backlog, from which scouts are drawn
 UNCONFIRMED_WAIT_S = 900.0  # the longest wait for an outage that no probe can confirm
-BOUNDED_WAIT_S, BOUNDED_UNCONFIRMED_WAIT_S = 900.0, 60.0  # with a probe and without; see `is_bounded`
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,9 +77,10 @@ class Pause:
 
 @dataclass(frozen=True, slots=True)
 class GiveUp:
-    """End the run, because nothing succeeds."""
+    """End the run. index: the example that keeps failing, if others succeed."""
 
     error: TaskError
+    index: int | None = None
 
 
 Stage: TypeAlias = Literal["build", "program", "metric"]
@@ -93,6 +99,7 @@ class _Failure:
     attempts: int
     failed_at: float
     is_transient: bool
+    must_pass: bool
     successes: int = 0
 
     @property
@@ -104,21 +111,20 @@ class _Failure:
 class OutageDetector:
     """Decides when each example runs and when its failure is final. Report events, then perform what `step` returns.
 
-    waits: hold failures and probe. Otherwise every failure is final, and only a hopeless run is detected.
-    gives_up: end a hopeless run. is_bounded: someone is waiting for the result, so a long outage ends the run too.
+    gives_up: end a hopeless run. max_wait_s: someone is waiting for the result, so a longer outage ends the run too.
 
     The owner keeps `good` up to date: the number of successful examples that a probe can repeat.
     """
 
-    def __init__(self, *, waits: bool, gives_up: bool = True, is_bounded: bool = False) -> None:
-        self._is_bounded = is_bounded
-        self._waits = waits
+    def __init__(self, *, gives_up: bool = True, max_wait_s: float | None = None) -> None:
+        self._max_wait_s = max_wait_s
         self._gives_up = gives_up
         self._events = 0
         self._now = 0.0
         self._is_drained = False
         self._running: dict[int, int] = {}  # the event counter at each example's start
         self._held: dict[int, _Failure] = {}  # the oldest first
+        self._parked: dict[int, _Failure] = {}
         self._attempts: dict[int, int] = {}  # failures since the last outage, of unfinished examples
         self._backlog: deque[int] = deque()  # examples that have never started
         self._actions: list[Action] = []
@@ -192,22 +198,29 @@ class OutageDetector:
             if failure.at <= started:
                 failure.successes += 1
 
-    def failed(self, index: int, error: TaskError, stage: Stage, now: float, *, may_hold: bool = True) -> bool:
-        """Record an example's failure in this stage. Return True if it is held, and False if it is final."""
+    def failed(
+        self, index: int, error: TaskError, stage: Stage, now: float, *, may_hold: bool = True, must_pass: bool = False
+    ) -> bool:
+        """Record an example's failure in this stage. Return True if it is held, and False if it is final.
+
+        must_pass: the run rather ends than accepts it.
+        """
         started = self._running.pop(index)
         self._events += 1
         self._failures += 1
         self._streak += 1
         self._last_error = error
         self._has_predicted |= stage == "metric"
-        if not (self._waits and may_hold):
+        if not may_hold:
             return False
         if started < self._recovered_at:  # it began during the outage
             self._start(index)
             return True
         attempts = self._attempts[index] = self._attempts.get(index, 0) + 1
+        if self._is_misconfigured(error):
+            attempts = MAX_ATTEMPTS
         is_transient = stage == "build" or is_infrastructure_failure(error)
-        self._held[index] = _Failure(error, stage, self._events, attempts, now, is_transient)
+        self._held[index] = _Failure(error, stage, self._events, attempts, now, is_transient, must_pass)
         return True
 
     def repeat(self, index: int) -> None:
@@ -256,12 +269,18 @@ class OutageDetector:
         return count >= self._burst and 2 * count >= next(iter(self._held.values())).successes
 
     def _needs_investigation(self) -> bool:
-        if not self._waits:
-            return self._gives_up and self._needs_scouts() and self._failures >= HOPELESS_AFTER
+        if self._gives_up and self._needs_scouts() and self._failures >= HOPELESS_AFTER:
+            return True
         if self._is_burst() or any(one.is_transient and not one.may_retry for one in self._held.values()):
             return True
         is_last = self._is_drained and not self._running
+        if not self._held:
+            return is_last and bool(self._parked)
         return is_last and any(not one.may_retry for one in self._held.values())
+
+    def _is_misconfigured(self, error: TaskError) -> bool:
+        """Whether someone is waiting for a run that has failed from its start, in a way that does not pass."""
+        return self._max_wait_s is not None and not (self._successes or self.good or may_pass(error))
 
     def _needs_scouts(self) -> bool:
         return not (self._successes or self.good or self._has_scouted)
@@ -276,6 +295,7 @@ class OutageDetector:
             return
         suspects = list(self._held)
         if not suspects:
+            yield from self._wait_for_parked()
             return
         stages = {failure.stage for failure in self._held.values()}
         stage: Stage
@@ -309,18 +329,34 @@ class OutageDetector:
             yield
 
     def _without_any_success(self) -> _Procedure[None]:
-        if transient := [one for one in self._held.values() if one.is_transient]:
+        transient = [one for one in self._held.values() if one.is_transient]
+        if not all(self._is_misconfigured(one.error) for one in transient):
             # If only the judge is missing, the paid predictions are worth any wait.
             limit_s = None if self._has_predicted else UNCONFIRMED_WAIT_S
             if (yield from self._wait_out(transient[-1].error, None, limit_s)):
                 return
         assert self._last_error is not None
-        if self._gives_up and (transient or self._backlog or not self._is_drained):
-            self._actions.append(GiveUp(self._last_error))
-            while True:
-                yield
+        is_unfinished = self._held or self._backlog or not self._is_drained
+        if (self._gives_up and is_unfinished) or any(one.must_pass for one in transient):
+            yield from self._give_up(transient[-1].error if transient else self._last_error)
         for index in list(self._held):
             self._accept(index)
+
+    def _wait_for_parked(self) -> _Procedure[None]:
+        self._held, self._parked = self._parked, {}
+        if self._held and not (
+            yield from self._wait_out(next(iter(self._held.values())).error, None, UNCONFIRMED_WAIT_S)
+        ):
+            for index in list(self._held):
+                self._accept(index)
+            if self._parked:
+                index = min(self._parked)
+                yield from self._give_up(self._parked[index].error, index)
+
+    def _give_up(self, error: TaskError, index: int | None = None) -> _Procedure[None]:
+        self._actions.append(GiveUp(error, index))
+        while True:
+            yield
 
     def _probe(self, probe: Probe) -> _Procedure[TaskError | None]:
         if not self._may_repeat and probe.stage != "metric":
@@ -350,12 +386,11 @@ class OutageDetector:
         self._cause = cause
         while limit_s is None or self._now - began < limit_s:
             longest_s = min(MAX_PROBE_DELAY_S, max(MAX_DELAY_S, (self._now - began) / 10))
-            if self._is_bounded and self._now - began > (BOUNDED_WAIT_S if probe else BOUNDED_UNCONFIRMED_WAIT_S):
-                if probe is None:
+            if self._max_wait_s is not None:
+                if probe is None and self._now - began > min(self._max_wait_s, OUTAGE_WAIT_S):
                     break
-                self._actions.append(GiveUp(self._cause))
-                while True:
-                    yield
+                if self._now - began > self._max_wait_s:
+                    yield from self._give_up(self._cause)
             delay_s, turn = backoff_delay(delay_s, longest_s, minimum=FIRST_DELAY_S), turn + 1
             yield from self._sleep(delay_s)
             if probe is not None and (turn % 4 or not self._held):
@@ -402,6 +437,8 @@ class OutageDetector:
                 if not self._held[index].is_transient:
                     self._accept(index)
             while not (yield from self._wait_out(transient[-1].error, None, UNCONFIRMED_WAIT_S)):
+                if self._max_wait_s is not None and any(one.must_pass for one in transient):
+                    yield from self._give_up(transient[-1].error)
                 if self._is_drained and not self._backlog:
                     for index in list(self._held):
                         self._accept(index)
@@ -436,12 +473,9 @@ class OutageDetector:
         self._actions.append(Start(index))
 
     def _accept(self, index: int) -> None:
-        del self._held[index]
+        failure = self._held.pop(index)
         self._attempts.pop(index, None)
-        self._actions.append(Accept(index))
-
-
-def summarize(error: TaskError) -> str:
-    """Return an error in one short line, without the details that change from one attempt to the next."""
-    message = " ".join(error.message.split()).partition("; tried for ")[0].partition("; it is asked again in ")[0]
-    return f"{error.type}: {message[:200]}{'…' if len(message) > 200 else ''}"
+        if failure.must_pass:
+            self._parked[index] = failure
+        else:
+            self._actions.append(Accept(index))

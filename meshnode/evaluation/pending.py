@@ -57,7 +57,9 @@ class PendingExample(msgspec.Struct, gc=False):  # there are tens of thousands, 
     def hold(self, failure: Row) -> None:
         """Remember a failure that is not final. If it came from the metric, keep the prediction."""
         self.failure = failure
-        if self.kept is None and self.reply is not None and self.reply.prediction:
+        if self.reply is not None and self.reply.caught is not None:  # it may be the program's fallback
+            self.discard_prediction()
+        elif self.kept is None and self.reply is not None and self.reply.prediction:
             self.kept = self.reply
 
     def restore(self, stored: Row) -> None:

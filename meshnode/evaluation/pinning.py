@@ -12,7 +12,7 @@ from meshnode.core.serialization import unpack
 from meshnode.core.task_context import TaskContext
 from meshnode.core.text.suggestions import did_you_mean
 from meshnode.errors import UnknownMethod
-from meshnode.evaluation.promoted_state import Promotion, promotion_for_run
+from meshnode.evaluation.promoted_state import Promotion, starting_promotion
 from meshnode.mesh import Mesh
 from meshnode.models.routing.advertisements import GetOffers, Offer
 from meshnode.state.variables import Variables
@@ -44,7 +44,7 @@ class Pins:
 
     async def promotion(self, program: str) -> Promotion:
         """Return a program's promoted version."""
-        return await promotion_for_run(self._mesh, program)
+        return await starting_promotion(self._mesh, program)
 
 
 async def offered_models(mesh: Mesh) -> dict[str, Offer]:

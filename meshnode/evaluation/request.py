@@ -14,7 +14,7 @@ import msgspec
 from channels.text import readable
 from meshnode.core.run_warnings import RunWarnings, warn
 from meshnode.errors import InvalidInput
-from meshnode.evaluation.budget_check import needs_budget_check, warn_of_budget_gaps
+from meshnode.evaluation.budget_check import budget_gaps, needs_budget_check, refuse_gaps
 from meshnode.evaluation.metrics.results import Metrics, as_list
 from meshnode.evaluation.options import EvaluateOptions, check_metrics, validated
 from meshnode.evaluation.pinning import PINNED, Pins, require_model
@@ -130,8 +130,8 @@ async def prepare(mesh: Mesh, program: str, request: EvaluationRequest, pins: Pi
     model = request.model or split_model(state)[1]
     if model and is_new:
         await require_model(mesh, model)
-    if pins and needs_budget_check(request.budget_usd) and not model and not request.predictions:
-        await warn_of_budget_gaps(mesh, program, request.tags)
+    if pins and not request.predictions and needs_budget_check(mesh, program, request.budget_usd):
+        refuse_gaps(await budget_gaps(mesh, program, request.tags, model))
     identity = run_settings(request.metric, state) | ({} if request.model is None else {"model": request.model})
     return PreparedRun(KIND, program, identity, details, state)
 

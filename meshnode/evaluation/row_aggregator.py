@@ -80,6 +80,8 @@ class RowAggregator:
         """Return an aggregator of these rows instead of the accepted ones. They are in order, but may have gaps."""
         whole = RowAggregator(keep=self._keep, on_row=None, now=self._started)
         async for row, digest in stored:
+            if row.error is not None and row.error.is_provisional:
+                continue
             whole.statistics.conditions.add((UNRECORDED,) if row.facts is None else row.facts)
             whole._count(row)
             whole._emit(row, digest)

@@ -13,12 +13,13 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import AsyncIterator, Iterable, Mapping
-from contextlib import ExitStack, asynccontextmanager, suppress
+from contextlib import AbstractContextManager, ExitStack, asynccontextmanager, closing, nullcontext, suppress
 from types import TracebackType
 from typing import Any, Literal, TypeAlias
 
 import msgspec
 
+from meshnode.core.actor import current_user
 from meshnode.core.cleanup import uninterrupted
 from meshnode.core.host.user_directories import unix_user
 from meshnode.core.run_warnings import current_warnings
@@ -29,7 +30,7 @@ from meshnode.evaluation.results import EvaluationResult
 from meshnode.storage import default_url, open_runs
 from meshnode.storage.buffered_writer import Autosave
 from meshnode.storage.run_liveness import RunHeartbeat, claim_run
-from meshnode.storage.runs import Finished, Run, Runs, RunWriter, State, resolve_run, storable
+from meshnode.storage.runs import BUDGET, Finished, Run, Runs, RunWriter, State, resolve_run, storable
 from meshnode.storage.trial_rows import TrialRows
 
 Durability: TypeAlias = Literal["each_row", "background"]
@@ -46,7 +47,7 @@ class OpenRun:
     It stores the `current_warnings`, and adds those of a resumed run to them.
 
     runs: a store or its URL; by default the user's. resume: the id or name of a run to resume there.
-    run_id: resume the run with this id, or create it.
+    run_id: resume the run with this id, or create it. budget_usd: is stored for `stored_budget`.
 
     Raises StorageError, or InvalidInput if the run to resume is unknown, detached or has other settings.
     """
@@ -59,6 +60,7 @@ class OpenRun:
         resume: str | None = None,
         run_id: str = "",
         durability: Durability = "each_row",
+        budget_usd: float | None = None,
     ) -> None:
         self.is_background = durability == "background"
         self.state = prepared.state  # a resumed run keeps the promoted state that it started with
@@ -77,6 +79,8 @@ class OpenRun:
             if self.store is not runs:
                 stack.callback(self.store.close)
             self.run = self._open(prepared, resume, run_id)
+            if budget_usd is not None:
+                self.store.append_metric(self.run.run_id, BUDGET, budget_usd)
             self._stack = stack.pop_all()
         self.run_id = self.run.run_id
         self._heartbeat = RunHeartbeat(self.store, self.run_id, self._warnings)
@@ -113,9 +117,15 @@ class OpenRun:
 
     def end_with(self, result: EvaluationResult | None) -> None:
         """Like `end`, for an evaluation. None means that it failed."""
-        if result is not None:
-            self.end("done" if result.complete else "stopped", result.summary())
-            self._score = (result.score, result.examples) if result.complete else None
+        if result is None:
+            return
+        if 0 < result.examples == result.failed:
+            self.end("failed", result.summary())
+        elif result.complete:
+            self.end("done", result.summary())
+            self._score = result.score, result.examples
+        else:
+            self.end("stopped", result.summary())
 
     def discard(self) -> None:
         """Make `close` delete the run."""
@@ -189,7 +199,9 @@ async def open_run(request: RunRequest, prepared: PreparedRun) -> AsyncIterator[
         return
     durability: Durability = "background" if is_autosaved else "each_row"
     opening = asyncio.ensure_future(
-        asyncio.to_thread(OpenRun, request.runs, prepared, resume=request.run, durability=durability)
+        asyncio.to_thread(
+            OpenRun, request.runs, prepared, resume=request.run, durability=durability, budget_usd=request.budget_usd
+        )
     )
 
     async def close(error: BaseException | None) -> None:
@@ -207,9 +219,32 @@ async def open_run(request: RunRequest, prepared: PreparedRun) -> AsyncIterator[
         await uninterrupted(close(failure))  # a second Ctrl-C must not lose the final state
 
 
+async def with_stored_budget[R: RunRequest](request: R) -> R:
+    """Give a request that resumes a run, and names no budget, the latest budget of that run."""
+
+    def read() -> float | None:
+        with opened_store(request.runs) as store:
+            return stored_budget(store, resolve_run(store, request.run).run_id)
+
+    if request.budget_usd is not None or not isinstance(request.run, str):
+        return request
+    return msgspec.structs.replace(request, budget_usd=await asyncio.to_thread(read))
+
+
+def stored_budget(store: Runs, run_id: str) -> float | None:
+    """Return the latest budget that an attached run was given, if any. Blocks."""
+    given = store.load_history(run_id, BUDGET)
+    return given[-1].value if given else None
+
+
+def opened_store(runs: Runs | str | None) -> AbstractContextManager[Runs]:
+    """Open a store by its URL, or the user's, for a block. One that is given open stays open."""
+    return closing(open_runs(runs or default_url())) if isinstance(runs, str | None) else nullcontext(runs)
+
+
 def user_at_host() -> str:
-    """Return USER@HOST for the current process."""
-    return f"{unix_user()}@{os.uname().nodename.split('.')[0]}"
+    """Return USER@HOST for the current user."""
+    return f"{current_user() or unix_user()}@{os.uname().nodename.split('.')[0]}"
 
 
 def _create(store: RunWriter, prepared: PreparedRun, run_id: str) -> Run:

@@ -20,6 +20,7 @@ from meshnode.evaluation.results import Row
 from meshnode.evaluation.scheduler.messages import TaskError, TaskReply
 from meshnode.programs.adapters import default_adapter
 from meshnode.programs.tasks.result import Scores
+from meshnode.programs.tasks.run_context import current_run, run_context
 
 METRIC_THREADS = 8
 
@@ -27,10 +28,13 @@ METRIC_THREADS = 8
 class Scorer:
     """Builds rows and passes each to `finished` on the event loop. A named metric is computed by the workers.
 
-    traced: add the first metric's feedback to the steps of each reply.
+    traced: add the first metric's feedback to the steps of each reply. run_id: pays for a function's model requests.
     """
 
-    def __init__(self, metric: Metrics, finished: Callable[[Row], None], *, traced: bool = False) -> None:
+    def __init__(
+        self, metric: Metrics, finished: Callable[[Row], None], *, traced: bool = False, run_id: str = ""
+    ) -> None:
+        self._payer = current_run().payer or run_id
         self._traced = traced
         names = [one for one in as_list(metric) if isinstance(one, str)]
         self._metric = None if names == as_list(metric) else resolve(metric)
@@ -57,7 +61,9 @@ class Scorer:
         # Copy the context, so that the caller's dspy.context applies in the metric.
         self.measuring += 1
         steps = reply.account.steps if self._traced and reply.account is not None else []
-        work = self._threads.submit(contextvars.copy_context().run, self._measure, example, row, steps, reply.objects)
+        with run_context(payer=self._payer):
+            context = contextvars.copy_context()
+        work = self._threads.submit(context.run, self._measure, example, row, steps, reply.objects)
         work.add_done_callback(self._measured)
 
     def close(self) -> None:

@@ -7,7 +7,7 @@ from contextlib import AsyncExitStack, aclosing
 from uuid import uuid4
 
 import msgspec
-from msgspec.structs import asdict, replace
+from msgspec.structs import replace
 
 from meshnode.core.logs import get_logger
 from meshnode.core.run_warnings import RunWarnings, active_warnings
@@ -67,7 +67,7 @@ async def race_variants(
             if run is not None:
                 run.end("stopped", None)  # if the race is interrupted
             settings = replace(
-                Settings(**asdict(request)),
+                Settings.of(request),
                 run_id=uuid4().hex if run is None else run.run_id,
                 state=prepared[label].state,
                 pinned=prepared[label].settings.get(PINNED),

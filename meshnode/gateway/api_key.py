@@ -12,7 +12,8 @@ import secrets
 import time
 from pathlib import Path
 
-from meshnode.core.audit import Actor, acting_as, audit
+from meshnode.core.actor import Actor, acting_as
+from meshnode.core.audit import audit
 from meshnode.core.host.atomic_files import write_atomic
 from meshnode.core.host.node_registry import SHARED_KEY_OFF, read_shared_key
 from meshnode.core.host.setup_advice import start_with

@@ -20,7 +20,8 @@ from msgspec.structs import replace
 from starlette.types import Scope
 
 from consensus.machines.api_keys import ApiKey, ApiKeys
-from meshnode.core.audit import Actor, RejectionLog
+from meshnode.core.actor import Actor
+from meshnode.core.audit import RejectionLog
 from meshnode.gateway.error_formats import Refused
 from meshnode.models.request_types import Origin
 

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 def install() -> None:
     """Patch DSPy, register the `mesh/NAME` provider with it, and register the DSPy adapter with meshnode."""
     register_placeholder()
-    for feature in (table.REQUESTS, table.CACHE_HITS, table.MESH_MODELS, table.METERING):
+    for feature in (table.REQUESTS, table.CACHE_HITS, table.MESH_MODELS, table.METERING, table.EVALUATION_GUARD):
         hooks.install(feature)
     register_adapter(_DspyAdapter())
 

@@ -20,6 +20,7 @@ from urllib.parse import quote
 
 from channels import forks
 from meshnode.core.import_hooks import when_imported
+from meshnode.core.task_context import paying_user, run_user
 from meshnode.errors import ConfigError, MeshError
 from meshnode.models.gateway_address import BASE_VARIABLE, GatewayAddress, worker_gateway_address
 from meshnode.programs.adapters import is_worker_process
@@ -130,6 +131,11 @@ def _worker_services() -> NodeServices | None:
     from meshnode.models.worker_client import worker_services
 
     return worker_services()
+
+
+def is_connected() -> bool:
+    """Return whether this process has an open mesh, and is not one of its workers."""
+    return bool(_offered) and not is_worker_process()
 
 
 def metering_node() -> NodeServices | None:
@@ -249,6 +255,8 @@ def current_origin() -> Origin:
 
     program, run, mark, user = current_owner() or dspy.settings.get(SETTING) or likely_owner()
     program = program or _outermost(dspy.settings.get("caller_modules") or ())
+    if not (user or run) and (named_run() or run_user.get()):
+        user = paying_user()
     return Origin(user=user, program=program, run=run or named_run(), mark=mark)
 
 

@@ -25,6 +25,7 @@ from msgspec.structs import replace
 
 from consensus.machines.runs import sweep_of
 from meshnode.cluster.security.keyring import KeyRing
+from meshnode.core.actor import JOB_USER_VARIABLE
 from meshnode.core.config.secrets import ConfiguredSecrets
 from meshnode.core.run_warnings import OUTCOME_WARNINGS, RunWarnings, active_warnings
 from meshnode.core.text.counts import counted
@@ -72,7 +73,7 @@ from meshnode.shipping.project_cache import ProjectCache, write_project
 from meshnode.shipping.versions import Versions
 from meshnode.storage.copies import Delta
 from meshnode.storage.run_owner import run_by_us
-from meshnode.storage.runs import State
+from meshnode.storage.runs import State, user_in
 
 FLUSH_S = 0.1
 EVALUATIONS_S = 1.0
@@ -235,7 +236,7 @@ class Execution:
             )
             self._log.hide(secrets_of(gateway.environment))
             keys = dict.fromkeys(project.key_names, gateway.environment[KEY_VARIABLE])
-            launch = self._launch(environment, keys | secrets, gateway)
+            launch = self._launch(environment, keys | secrets, gateway, user_in(attempt.terms.by))
             command = partial(run_command, launch, self._log, lambda: not self._writer.is_lost)
             if self._has_budget():
                 processes = partial(job_processes, gateway.environment[GATEWAY_VARIABLE])
@@ -348,12 +349,15 @@ class Execution:
         inner = [self._workspace.project / one.path for one in project.files if is_dotenv(one.path)]
         return [*inner, self._workspace.root / ".env"]
 
-    def _launch(self, environment: Environment, secrets: Mapping[str, str], gateway: AttemptGateway) -> Launch:
+    def _launch(
+        self, environment: Environment, secrets: Mapping[str, str], gateway: AttemptGateway, user: str
+    ) -> Launch:
         spec, workspace = self._spec, self._workspace
         variables = {
             **workspace.variables(self._run_id, spec.seed),
             **(home_variables() if self._site.is_submitters else {}),
             **self._site.mesh_variables(),
+            JOB_USER_VARIABLE: user,
             TAGS_VARIABLE: json.dumps(spec.tags),
             **({WORKDIR_VARIABLE: spec.workdir} if spec.workdir else {}),
             CHECKPOINT_VARIABLE: str(self._checkpoint_at),

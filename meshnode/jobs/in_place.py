@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING
 
 import psutil
 
+from meshnode.core.actor import JOB_VARIABLE
 from meshnode.core.text.redaction import hide_in_text, secrets_in_arguments
 from meshnode.detached.copy_writer import CopyWriter
 from meshnode.detached.messages import LiveProgress
@@ -30,7 +31,7 @@ from meshnode.jobs.replay.server_checks import MODEL_HOST
 from meshnode.jobs.startup._meshnode_evaluations import FILE as EVALUATIONS_VARIABLE
 from meshnode.jobs.startup._meshnode_redirect import is_direct
 from meshnode.jobs.unseen_connections import UnseenConnections
-from meshnode.jobs.workspace import FOLDER_VARIABLE, JOB_VARIABLE, SEED_VARIABLE, STARTUP
+from meshnode.jobs.workspace import FOLDER_VARIABLE, SEED_VARIABLE, STARTUP
 from meshnode.models.limits.price_list import find_listed
 from meshnode.shipping.dotenv_files import defined_names, is_dotenv
 

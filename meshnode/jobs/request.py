@@ -48,7 +48,7 @@ from meshnode.shipping.sealing import with_sealed_package_lists
 from meshnode.shipping.secret_files import TEMPLATES, SecretDetector
 
 MAX_ARGUMENT_BYTES = 128 << 10  # the command and all variables together
-DROPPED_BUDGET = "the {what} has no budget: --reuse does not keep {dropped}; set one with --budget-usd"
+
 #: A JSON list for `JobRequest.submitters_secrets`.
 HIDDEN_HEADER = "Meshnode-Hidden"
 MIN_SECRET_LENGTH = 8  # a shorter secret variable may occur in an argument by chance

@@ -23,6 +23,7 @@ from meshnode.storage.runs import LAST, NAME, Finished, Run, Runs, all_runs, use
 FOLDER_SETTING = "folder"
 SERVERS_SETTING = "exported_servers"
 PROXY_SETTING = "proxy"
+BUDGET_SETTING = "budget_usd"  # of a job without a record in the mesh
 SAMPLED_ROWS = 32
 
 
@@ -32,6 +33,7 @@ class Reuse(msgspec.Struct, frozen=True):
     run: str
     command: str
     warning: str = ""
+    budget_usd: float | None = None
 
 
 def exported_servers(variables: Mapping[str, str]) -> list[str]:

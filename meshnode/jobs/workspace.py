@@ -29,6 +29,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from channels import forks
+from meshnode.core.actor import JOB_VARIABLE
 from meshnode.core.host.user_directories import unix_user
 from meshnode.core.text.redaction import url_secrets
 from meshnode.errors import StorageError
@@ -38,7 +39,6 @@ from meshnode.programs.script_state import WORKER_VARIABLE
 from meshnode.shipping.overlay import Environment
 
 STARTUP = Path(__file__).with_name("startup")
-JOB_VARIABLE = "_MESHNODE_JOB"
 FOLDER_VARIABLE = "_MESHNODE_JOB_FOLDER"
 WORKDIR_VARIABLE = "_MESHNODE_JOB_WORKDIR"  # only if that is a subfolder
 SEED_VARIABLE = "_MESHNODE_JOB_SEED"

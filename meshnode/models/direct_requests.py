@@ -23,7 +23,7 @@ from meshnode.models.limits.request_profile import profile_of
 from meshnode.models.limits.run_budget import with_payer
 from meshnode.models.limits.service import LimitService
 from meshnode.models.limits.spend_records import SpendRecords
-from meshnode.models.node_services import Admission, DirectRequest, Settlement
+from meshnode.models.node_services import UNPRICED, Admission, DirectRequest, Settlement, uncovered_error
 from meshnode.models.request_types import Answer, Backend, Call
 from meshnode.models.responses.upstream_errors import error_of
 from meshnode.models.responses.verdicts import VERDICT, Verdict
@@ -189,6 +189,11 @@ class DirectRequests:
                 del self._backends[next(iter(self._backends))]
             settings = ModelSettings(base=base, api="anthropic" if name.startswith("anthropic/") else "openai")
             self._backends[key] = with_limits(
-                _await_caller, name, settings, self._limits, self._spending, unpriced=None
+                _await_caller,
+                name,
+                settings,
+                self._limits,
+                self._spending,
+                unpriced=str(uncovered_error(f"{name}: {UNPRICED}")),
             )
         return self._backends[key]

@@ -8,8 +8,17 @@ from typing import Any, Literal, NamedTuple
 
 import msgspec
 
+from meshnode.errors import InvalidInput
 from meshnode.models.request_types import Call, Usage
 from meshnode.models.routing.upstream_identity import Upstream
+from meshnode.recovery import Reason
+
+UNPRICED = "its price is unknown; offer it as a mesh model with price_input and price_output, 0 if it is free"
+
+
+def uncovered_error(gap: str) -> InvalidInput:
+    """Return the error for requests that a budget cannot limit. gap: a noun phrase with its remedy."""
+    return InvalidInput(f"a budget applies, but cannot cover {gap}", reason=Reason.UNMETERED_REQUEST)
 
 
 class DirectRequest(msgspec.Struct, array_like=True, frozen=True):

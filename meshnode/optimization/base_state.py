@@ -4,16 +4,15 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Mapping, Sequence
-from contextlib import AbstractContextManager, closing, nullcontext
 from typing import Any
 
-from meshnode.evaluation.promoted_state import EMPTY, promotion_for_run, retained_promotions
+from meshnode.evaluation.promoted_state import EMPTY, retained_promotions, starting_promotion
+from meshnode.evaluation.run_writer import opened_store
 from meshnode.evaluation.state_loading import state_as_object
 from meshnode.mesh import Mesh
 from meshnode.optimization.history import KIND, load_trials
 from meshnode.optimization.search_space import State, digest
 from meshnode.programs.state_validation import MODEL
-from meshnode.storage import default_url, open_runs
 from meshnode.storage.runs import Runs, resolve_run
 
 
@@ -27,11 +26,11 @@ async def default_base(
 ) -> State:
     """Return the promoted state, or for a resumed run the one that it started with."""
     if run is None:
-        return state_as_object((await promotion_for_run(mesh, program)).state or EMPTY)
+        return state_as_object((await starting_promotion(mesh, program)).state or EMPTY)
     wanted, stored = await asyncio.to_thread(_stored_base, run, runs)
     if stored is not None or wanted in (None, digest({})):
         return stored or {}
-    await promotion_for_run(mesh, program)
+    await starting_promotion(mesh, program)
     states = (state_as_object(one.state or EMPTY) for one in retained_promotions(mesh.state, program))
     retained = (on_listed_model(state, models) for state in states)
     return next((state for state in retained if digest(state) == wanted), {})  # resuming reports a mismatch
@@ -41,19 +40,15 @@ async def stored_settings(run_id: str, runs: Runs | str | None) -> Mapping[str, 
     """Return the settings of a run to resume."""
 
     def read() -> Mapping[str, Any]:
-        with _opened(runs) as store:
+        with opened_store(runs) as store:
             return resolve_run(store, run_id).settings
 
     return await asyncio.to_thread(read)
 
 
-def _opened(runs: Runs | str | None) -> AbstractContextManager[Runs]:
-    return closing(open_runs(runs or default_url())) if isinstance(runs, str | None) else nullcontext(runs)
-
-
 def _stored_base(run_id: str, runs: Runs | str | None) -> tuple[Any, State | None]:
     """Return the digest of a run's base, and the base itself if a checkpoint has it."""
-    with _opened(runs) as store:
+    with opened_store(runs) as store:
         run = resolve_run(store, run_id)
         trials = load_trials(store, run.run_id) if run.kind == KIND else []
         return run.settings.get("base"), trials[0].candidate.state if trials else None

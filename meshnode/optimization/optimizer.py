@@ -23,7 +23,7 @@ from meshnode.errors import BudgetUsedUp
 from meshnode.evaluation.conditions import measurement_warnings
 from meshnode.evaluation.dataset import Examples, with_encoding
 from meshnode.evaluation.pinning import PINNED, Pins
-from meshnode.evaluation.run_writer import OpenRun, open_run
+from meshnode.evaluation.run_writer import OpenRun, open_run, with_stored_budget
 from meshnode.mesh import Mesh
 from meshnode.models.limits.run_budget import add_advice, within_budget
 from meshnode.models.request_types import Backend
@@ -66,6 +66,7 @@ async def run_optimization(
 ) -> OptimizationResult:
     """Prepare a request, open its run, and try the candidates that have no score yet. models: sends reflections."""
     with collect_warnings(log.warning):
+        request = await with_stored_budget(request)
         search = await prepare(mesh, program, examples, request, pins)
         async with open_run(request, search.run) as run:
             history = None if run is None else await asyncio.to_thread(History, run, request.checkpoint_every)

@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable, Iterable
 from meshnode.core.run_warnings import warn
 from meshnode.core.text.redaction import hide_in_text
 from meshnode.errors import InvalidInput
-from meshnode.evaluation.outages import summarize
+from meshnode.evaluation.failures import summarize
 from meshnode.evaluation.results import Row
 from meshnode.evaluation.run_writer import OpenRun
 from meshnode.optimization.sampling import store_figure, stored_figure

@@ -17,6 +17,7 @@ from meshnode.core.run_warnings import warn
 from meshnode.core.serialization import pack
 from meshnode.core.text.json_text import to_json
 from meshnode.errors import AppError, InvalidInput
+from meshnode.evaluation import failures
 from meshnode.evaluation.batched import BatchedEvaluation
 from meshnode.evaluation.conditions import UNRECORDED, Conditions, mixed
 from meshnode.evaluation.coordinator import Settings
@@ -137,7 +138,7 @@ class TrialRunner:
             # Earlier releases stored the rows whose judge in this process ran out of budget as failed.
             retry_failed=callable(request.metric),
             wait_out_outages=request.wait_out_outages,
-            repeats_server_failures=True,
+            outage_wait_s=failures.SEARCH_OUTAGE_WAIT_S,
             keep_results=False,
             run_id=self._run_id,
             limits=limits if may_hedge else dataclasses.replace(limits, hedge_factor=0.0),

@@ -22,8 +22,8 @@ from starlette.routing import BaseRoute
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from consensus.machines.api_keys import ApiKey
+from meshnode.core.actor import acting_as
 from meshnode.core.addresses import is_ip
-from meshnode.core.audit import acting_as
 from meshnode.core.host.setup_advice import start_with
 from meshnode.errors import MeshError
 from meshnode.gateway.authentication import CredentialError, GatewayKeys, actor_of, has_credential

@@ -11,7 +11,7 @@ from typing import Any, ClassVar, Literal, NamedTuple, TypeAlias
 import msgspec
 
 from consensus.machines.runs import RunRecord
-from meshnode.core.audit import current_user
+from meshnode.core.actor import current_user
 from meshnode.core.fan_out import request_all
 from meshnode.core.server_audit import audit_on_server
 from meshnode.detached.status import catch_up

@@ -20,6 +20,7 @@ from meshnode.errors import StorageError as StorageError
 from meshnode.storage.run_owner import run_by_us
 
 State: TypeAlias = Literal["running", "done", "stopped", "failed"]
+BUDGET = "budget_usd"  # the name of the history points that hold each budget given to an attached run
 
 MAX_INDEX = 2**63 - 1
 PAGE_ROWS = 500

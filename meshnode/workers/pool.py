@@ -200,14 +200,16 @@ class WorkerPool:
 
     # Work.
 
-    async def run(self, task: Task) -> TaskReply:
+    async def run(self, task: Task, *, is_batch: bool = False) -> TaskReply:
         """Run a task in a worker. An exception raised by the program is returned in the result.
+
+        is_batch: see `RunTask`.
 
         Raises Overloaded, MeshTimeout (after `task.timeout_s`), WorkerCrashed, UnknownMethod, AppError (the builder
         failed), InvalidInput, Closed. Cancellation cancels an async program, and interrupts a synchronous one soon
         after.
         """
-        async with self._user_slots.holding(task.user) if task.user else nullcontext():
+        async with self._user_slots.holding(task.user) if task.user and not is_batch else nullcontext():
             return await self._run(task)
 
     async def _run(self, task: Task) -> TaskReply:

@@ -23,6 +23,7 @@ from meshnode.core.text.redaction import redacted_message
 from meshnode.core.text.suggestions import did_you_mean
 from meshnode.core.tracebacks import error_location, one_line
 from meshnode.errors import AppError, InvalidInput, UnknownMethod, error_of
+from meshnode.models.gateway_address import job_hook
 from meshnode.programs.adapters import adapter_for, default_adapter, is_worker_process
 from meshnode.programs.app import App, Keeps
 from meshnode.programs.isolation.module_state import ModuleState
@@ -134,7 +135,7 @@ class Programs:
         own, model = split_model(state)
         function = self.build(name, own).function
         return {
-            "gaps": budget_gaps_of(function, self._app.programs[name]),
+            "gaps": budget_gaps_of(None if model else function, self._app.programs[name]),
             "instructions": getattr(function, "find_instructions", lambda: None)(),
             "predictors": msgspec.to_builtins(getattr(function, "find_predictors", lambda: None)()),
             "inputs": getattr(function, "find_inputs", lambda: None)(),
@@ -362,9 +363,12 @@ def _invoker(function: Callable[..., Any]) -> Callable[[Callable[..., Any], Any,
 
 def budget_gaps_of(program: Any, builder: Callable[[], Any]) -> list[str]:
     """Return each gap as a noun phrase with its remedy. An adapted program adds its own through `budget_gaps()`."""
+    if job_hook() is not None:  # the job's gateway sees every client
+        return []
     used = set(_names_used_by(builder))
     gaps = [
-        f"requests that the program sends with the {library} library, unless they go to the gateway; use session.models"
+        f"requests that the program sends with the {library} library; "
+        "use session.models or a dspy.LM, or run your script as a job"
         for library in sorted(used & _CLIENT_LIBRARIES)
     ]
     if "Embedder" in used:

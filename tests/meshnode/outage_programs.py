@@ -13,4 +13,12 @@ def asks(inputs, session):
     raise RuntimeError(f"a client library's own words for {failure}")
 
 
+def falls_back(inputs, session):
+    try:
+        return asks(inputs, session)
+    except RuntimeError:
+        return {"answer": "unknown"}
+
+
 app.program("asks")(lambda: asks)
+app.program("falls_back")(lambda: falls_back)

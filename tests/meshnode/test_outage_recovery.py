@@ -231,7 +231,37 @@ async def test_refusals_are_recognized_in_any_wrapping(nodes):
         stub.answer_by(whole(400, {"error": {"message": "too long"}}))
         assert (await node.evaluate("asks", ROWS[:2], cache=False)).infrastructure_failed == 0
         stub.answer_by(whole(429, {"error": {"message": "empty", "code": "insufficient_quota"}}))
-        assert (await node.evaluate("asks", ROWS[:2], cache=False)).infrastructure_failed == 2
+        for program in ("asks", "falls_back"):
+            with pytest.raises(MeshError, match="no score, because a server"):
+                await node.evaluate(program, ROWS[:2], cache=False)
+
+
+async def test_a_programs_fallback_is_scored_only_if_the_server_works_for_other_examples(nodes):
+    async def has_no_quota_for_some(request, write):
+        number = int(request.json["messages"][0]["content"])
+        world.runs[number] += 1
+        if number == 3 or (number == 20 and world.runs[number] < 3):
+            await whole(429, {"error": {"message": "empty", "code": "insufficient_quota"}})(request, write)
+        else:
+            await YES(request, write)
+
+    async with Stub(has_no_quota_for_some) as stub:
+        node = await nodes.start("a", app=load_app(ASKS), workers=1, models=models(stub))
+        result = await node.evaluate("falls_back", ROWS, cache=False)
+    assert [(row.index, row.prediction) for row in result.results if not row.score] == [(3, {"answer": "unknown"})]
+
+
+async def test_a_run_whose_rows_all_failed_has_failed(nodes, app):
+    node = await nodes.start("a", app=app, workers=1)
+    world.bad.update(range(3))
+    attached = await node.evaluate("searches", ROWS[:3], keep=True)
+    detached = await node.detached.evaluate("searches", ROWS[:3])
+    with pytest.raises(MeshError, match="failed: no example succeeded"):
+        await detached.wait()
+    assert {run.run_id: run.state for run in meshnode.runs.newest()} == {attached.run: "failed", detached.id: "failed"}
+    world.bad.clear()
+    await detached.resume()
+    assert (await detached.wait()).score == 100
 
 
 @pytest.mark.slow

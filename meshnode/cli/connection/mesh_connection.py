@@ -251,6 +251,6 @@ class MeshConnection:
 
 
 def _is_in_job() -> bool:
-    from meshnode.jobs.workspace import JOB_VARIABLE
+    from meshnode.core.actor import JOB_VARIABLE
 
     return JOB_VARIABLE in os.environ

@@ -95,7 +95,7 @@ EXIT_UNDER = 3
 @budget_option("--budget", "budget", description="Stop once the run has spent this much on models.")
 @click.option("--resume", metavar="RUN", help="Resume a stored run, skipping completed examples.")
 @click.option("--retry-failed", is_flag=True, help="With --resume: also run the failed rows again.")
-@click.option("--wait-out-outages", is_flag=True, help="Wait for an unavailable model server instead of failing rows.")
+@click.option("--wait-out-outages", is_flag=True, help="Wait for an unavailable service or node without a time limit.")
 @click.option("--out", metavar="FILE", type=FILE, help="Write each row to a .jsonl or .csv file.")
 @click.option(
     "--junit", metavar="FILE", type=FILE, help="Write a JUnit report for CI servers, with a test case for each row."

@@ -28,6 +28,7 @@ from meshnode.errors import AppError, JoinError, MeshError, NoLeader, Unreachabl
 if TYPE_CHECKING:
     from meshnode.evaluation.results import Spent
     from meshnode.jobs.reader import JobResult
+    from meshnode.jobs.reuse import Reuse
     from meshnode.node import Node
 
 _LEAD = "meshnode: "
@@ -71,7 +72,12 @@ def exec_command(words: tuple[str, ...], proxy: bool | None, node: MeshConnectio
     if not own_base(IMITATED.wildcard, os.environ):  # a server that the shell names gets its requests itself
         prepare_for_stand_in(config.seeds, partial(print_warning, lead=_LEAD))
     command, budget_usd = LocalCommand(words), options["budget_usd"]
-    on_reuse, line_with_proxy = partial(print_reuse, lead=_LEAD), command_line(proxy=True)
+    line_with_proxy = command_line(proxy=True)
+
+    def on_reuse(reuse: Reuse) -> None:
+        nonlocal budget_usd
+        budget_usd = budget_usd or reuse.budget_usd
+        print_reuse(reuse, _LEAD)
 
     async def execute(temporary: Node) -> tuple[JobResult, Spent | None, MeshError | None]:
         with listen_for_warnings(partial(print_warning, lead=_LEAD)):

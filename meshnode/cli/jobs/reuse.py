@@ -21,8 +21,12 @@ if TYPE_CHECKING:
 
 def print_reuse(reuse: Reuse, lead: str = "") -> None:
     """Name the reused run, and warn if it cannot be replayed. lead: as for `print_warning`."""
-    print_status(f"{lead}reusing run {reuse.run} ({reuse.command})")
+    print_status(f"{lead}reusing run {reuse.run} ({reuse.command}){_with_budget(reuse.budget_usd)}")
     print_warning(reuse.warning, lead)
+
+
+def _with_budget(budget_usd: float | None) -> str:
+    return f", which had a budget of {budget_usd:g} USD" if budget_usd else ", which had no budget"
 
 
 def with_checked_reuse(packed: Package, node: MeshConnection) -> Package:
@@ -37,7 +41,8 @@ def with_checked_reuse(packed: Package, node: MeshConnection) -> Package:
     bases = {name: given[name] for vendor in VENDORS.values() for name in vendor.base_variables if name in given}
     try:
         if request.each:
-            print_status(f"reusing {get(node, f'/sweeps/{run}')['run']}")
+            sweep = get(node, f"/sweeps/{run}")
+            print_status(f"reusing {sweep['run']}{_with_budget(sweep['budget'])}")
             return packed
         found = post(node, f"/jobs/{run}/check-reuse", {"folder": readable(os.getcwd()), "variables": bases})
     except MeshError:  # the submission reports the problem

@@ -17,6 +17,7 @@ from meshnode.core.budget_advice import advised_budget, budget_argument
 from meshnode.core.legacy_errors import run_of
 from meshnode.core.text.redaction import hide_in_text
 from meshnode.errors import BudgetUsedUp, MeshError, Unreachable
+from meshnode.recovery import Reason
 
 if TYPE_CHECKING:
     from meshnode.storage.runs import Run
@@ -31,7 +32,9 @@ def with_resume_hint(run: Callable[[], str | None]) -> Iterator[None]:
         if (run_id := run()) is not None:
             print_status(f"stopped; {resume_hint(run_id)}")
         raise
-    except (BudgetUsedUp, Unreachable) as error:
+    except MeshError as error:
+        if not isinstance(error, BudgetUsedUp | Unreachable) and error.reason != Reason.OUTAGE:
+            raise
         run_id = run()
         budget_usd = _next_budget(run_id, error) if isinstance(error, BudgetUsedUp) else None
         if run_id is None and budget_usd is None:

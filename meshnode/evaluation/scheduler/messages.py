@@ -29,6 +29,7 @@ class RunTask(Request[TaskReply], array_like=True, frozen=True, gc=False):
     lane: the optimization lane of the task's candidate; see `meshnode.programs.tasks.lanes`.
     code: the shipped project or the app version to run it in; None for the node's current app.
     has_budget: see `Origin`.
+    is_batch: one of a run's many tasks, which the scheduler bounds, so its user may fill all slots.
 
     The peer returns `TaskReply` whenever the program ran. Otherwise it raises Overloaded (no free slot), MeshTimeout
     (exceeded `timeout_s`), WorkerCrashed, UnknownMethod (unknown program or metric), AppError (the builder failed),
@@ -55,6 +56,7 @@ class RunTask(Request[TaskReply], array_like=True, frozen=True, gc=False):
     lane: int | None = None
     code: RunCode | None = None
     has_budget: bool = False
+    is_batch: bool = False
 
 
 class HasDelayedTasks(Request[bool], array_like=True, frozen=True):

@@ -92,7 +92,7 @@ class ForwardScheduler:
         if not self._plan.nodes:
             others = [member for member in self._mesh.members() if member.node_id != self._mesh.me.node_id]
             raise no_eligible_node_error(others, self._program, {})
-        caller_context = TaskContext()
+        caller_context = TaskContext(is_run=bool(run_id))
         await caller_context.ready()
         number = next(self._numbers)
         forward = self._forwards[number] = _Forward(

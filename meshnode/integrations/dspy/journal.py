@@ -24,7 +24,7 @@ from meshnode.errors import BudgetUsedUp
 from meshnode.evaluation.failures import budget_error_of
 from meshnode.evaluation.forward_rows import KIND
 from meshnode.evaluation.request import PreparedRun
-from meshnode.evaluation.run_writer import OpenRun
+from meshnode.evaluation.run_writer import OpenRun, stored_budget
 from meshnode.integrations.dspy.replayed_models import (
     GENERATION,
     SERVERS,
@@ -60,16 +60,18 @@ class ForwardJournal:
     """Stores the `forward` calls of one run. Thread-safe; call `close` when done.
 
     models: the mesh's now. If the stored forwards may have used one that is another model now, all get other keys.
-    warnings: those of the run.
+    warnings: those of the run. budget_usd: the given budget, or else the run's latest.
 
     Raises InvalidInput if the run is of another kind, StorageError if the store can't be used.
     """
 
-    def __init__(self, run: str, runs: str | None = None, models: MeshModels | None = None) -> None:
+    def __init__(
+        self, run: str, runs: str | None = None, models: MeshModels | None = None, budget_usd: float | None = None
+    ) -> None:
         models = models or MeshModels({}, {})
         self.warnings = current_warnings()
         prepared = PreparedRun(KIND, _script_name() or run, details={_MODELS: sorted(models.servers.items()) or None})
-        self._open_run = OpenRun(runs, prepared, run_id=check_run_id(run))
+        self._open_run = OpenRun(runs, prepared, run_id=check_run_id(run), budget_usd=budget_usd)
         self.run = run
         self._lock = threading.Lock()
         self._seen: Counter[bytes] = Counter()
@@ -90,6 +92,7 @@ class ForwardJournal:
             self._salt = salt.encode()
             self._unsaved_generation = {GENERATION: [salt, models.servers]}
             store = self._open_run.resumed_from
+            self.budget_usd = budget_usd if store is None else stored_budget(store, run)
             self._scores = ScoreRecorder(None if store is None else store.load_checkpoint(run))
         except BaseException as error:
             self._open_run.close(error)

@@ -15,6 +15,7 @@ from meshnode.core.logs import get_logger
 from meshnode.errors import InvalidInput
 from meshnode.integrations.dspy import internals
 from meshnode.integrations.dspy_patches import hooks, table
+from meshnode.integrations.dspy_patches.evaluation_guard import guarded
 from meshnode.integrations.dspy_patches.requests import OBSERVER_SETTING
 from meshnode.optimization.reflective import MINIBATCH, require_gepa, width_for_threads
 from meshnode.optimization.reflective.contents import without_thinking
@@ -74,7 +75,8 @@ class MeshGEPA(dspy.GEPA):
             "callbacks": [*(self.gepa_kwargs.get("callbacks") or ()), proposer, _FailureScoreCheck(self.failure_score)],
         }
         try:
-            best = dspy.GEPA.compile(wide, student, **options)
+            with guarded():
+                best = dspy.GEPA.compile(wide, student, **options)
             if wide.max_metric_calls <= (size := len(options.get("valset") or options["trainset"])):
                 log.warning(
                     f"GEPA made no reflection: scoring the program on {size} validation examples used up the budget of "

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from contextvars import ContextVar
@@ -20,6 +20,7 @@ import dspy
 import msgspec
 
 from channels.text import readable
+from meshnode.core.addresses import is_loopback
 from meshnode.core.config.models import ModelSettings
 from meshnode.errors import BudgetUsedUp, InvalidInput, MeshError
 from meshnode.integrations import dspy_provider
@@ -29,16 +30,16 @@ from meshnode.models.blocking_api import wait_for
 from meshnode.models.gateway_address import job_hook
 from meshnode.models.limits.price_list import find_listed
 from meshnode.models.limits.prices import price_of
-from meshnode.models.node_services import Admission, DirectRequest, NodeServices, Settlement
+from meshnode.models.node_services import UNPRICED, Admission, DirectRequest, NodeServices, Settlement, uncovered_error
 from meshnode.models.request_types import Answer, Call, Usage
 from meshnode.models.responses.token_usage import usage_in
 from meshnode.models.responses.verdicts import verdict_of
 from meshnode.programs.adapters import is_worker_process
 from meshnode.programs.tasks.run_context import split_payer
 
-UNPRICED = "its price is unknown; if it is not free, offer it as a mesh model with price_input and price_output"
 MAX_ERROR_CHARS = 4096
 _MESH_KEY = "sk-mesh-"
+_LOCAL_PROVIDERS = ("ollama/", "ollama_chat/")  # their default server is on this machine
 _is_lowered = ContextVar("has a lowered output limit", default=False)
 
 
@@ -53,7 +54,22 @@ def why_unmetered(lm: Any) -> str:
         return ""
     if has_mesh_key(lm):
         return f"{lm.model}: it calls a gateway with a key of its own; use dspy.LM('mesh/NAME')"
-    return "" if find_listed(str(lm.model), server_of(lm)) else f"{lm.model}: {UNPRICED}"
+    return "" if _is_local(lm) or find_listed(str(lm.model), server_of(lm)) else f"{lm.model}: {UNPRICED}"
+
+
+def refuse_unmetered_models(models: Iterable[Any]) -> None:
+    """Raise before a run with a budget starts, if a hook is missing or the budget cannot limit one of these models."""
+    hooks.require(table.METERING)
+    for lm in models:
+        if lm is not None and (gap := why_unmetered(lm)):
+            raise uncovered_error(gap)
+
+
+def _is_local(lm: Any) -> bool:
+    """Return whether a model's server is on this machine; see `Call.is_local`."""
+    if (server := server_of(lm)) is None:
+        return str(lm.model).startswith(_LOCAL_PROVIDERS)
+    return is_loopback(urlsplit(server).hostname or "")
 
 
 def has_mesh_key(lm: Any) -> bool:
@@ -169,7 +185,9 @@ def _as_inner_run() -> Iterator[None]:
 
 
 def _request_admission(node: NodeServices, lm: Any, call: Any, *args: Any) -> Future[Admission | None]:
-    described = Call(str(lm.model), *wire.request_of(call, *args), origin=dspy_provider.current_origin())
+    described = Call(
+        str(lm.model), *wire.request_of(call, *args), origin=dspy_provider.current_origin(), is_local=_is_local(lm)
+    )
     return node.submit(node.admit(DirectRequest(described, server_of(lm), wire.may_lower(lm, call, *args))))
 
 
@@ -183,10 +201,8 @@ def _awaited(node: NodeServices, lm: Any, admission: Future[Admission | None]) -
 
     try:
         yield admission
-    except BudgetUsedUp as error:
+    except (BudgetUsedUp, InvalidInput) as error:
         raise dspy.LMBillingError(str(error), model=lm.model, status=402, provider_code="limit_reached") from error
-    except InvalidInput as error:
-        raise dspy.LMInvalidRequestError(str(error), model=lm.model, status=400) from error
     except MeshError as error:
         raise dspy.LMServerError(str(error), model=lm.model, status=503) from error
     except BaseException:  # the caller was interrupted, perhaps just after it was admitted

@@ -9,13 +9,15 @@ from __future__ import annotations
 
 import functools
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Any
 
 import dspy
 
 from meshnode.integrations.dspy_patches import hooks, table
+from meshnode.integrations.dspy_patches.evaluation_guard import note_outcome
 from meshnode.integrations.dspy_patches.metering import arefuse_unmetered, is_not_about_lowered_limit, refuse_unmetered
 from meshnode.integrations.dspy_patches.upstream import is_request, readdressed
 from meshnode.integrations.dspy_provider import PREFIX
@@ -37,8 +39,9 @@ def _call(original: Callable[..., Any], lm: Any, /, *args: Any, **options: Any) 
     _check_hooks()
     if (observer := observer_here()) is not None:
         lm, args, options = _prepare(observer, lm, args, options)
-    refuse_unmetered(lm)
-    response = original(lm, *args, **options)
+    with _noting_outcome():
+        refuse_unmetered(lm)
+        response = original(lm, *args, **options)
     return response if observer is None else _record(observer, lm, response)
 
 
@@ -46,9 +49,20 @@ async def _acall(original: Callable[..., Any], lm: Any, /, *args: Any, **options
     _check_hooks()
     if (observer := observer_here()) is not None:
         lm, args, options = _prepare(observer, lm, args, options)
-    await arefuse_unmetered(lm)
-    response = await original(lm, *args, **options)
+    with _noting_outcome():
+        await arefuse_unmetered(lm)
+        response = await original(lm, *args, **options)
     return response if observer is None else _record(observer, lm, response)
+
+
+@contextmanager
+def _noting_outcome() -> Iterator[None]:
+    try:
+        yield
+    except Exception as error:
+        note_outcome(error)
+        raise
+    note_outcome(None)
 
 
 def _check_hooks() -> None:

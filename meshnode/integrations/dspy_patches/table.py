@@ -141,6 +141,11 @@ METERING = Feature(
     Hook("dspy.clients.lm15_boundary:history_messages"),
     Hook("dspy.clients.lm15_boundary:request_kwargs"),
 )
+EVALUATION_GUARD = Feature(
+    "keeping outages and budgets out of DSPy's scores",
+    Hook("dspy.utils.parallelizer:ParallelExecutor.execute", f"{_PATCHES}.evaluation_guard:_execute"),
+    *(Hook(f"dspy:{name}.compile", f"{_PATCHES}.evaluation_guard:_compile") for name in ("MIPROv2", "SIMBA")),
+)
 
 # Installed where programs are served.
 

@@ -58,7 +58,7 @@ class AdmittedRequest(msgspec.Struct):
 
 
 class AdmissionControl:
-    """One endpoint's admissions. server: its account. allows_unpriced: a budget admits requests without a price."""
+    """One endpoint's admissions. server: its account."""
 
     def __init__(
         self,
@@ -67,8 +67,6 @@ class AdmissionControl:
         settings: ModelSettings,
         limits: LimitService,
         throttle: Throttle | None,
-        *,
-        allows_unpriced: bool,
     ) -> None:
         self.is_paid = price is not None and price.input + price.output > 0
         listed = None if price is None else price.listed
@@ -77,7 +75,6 @@ class AdmissionControl:
         self._server = server
         self._limits = limits
         self._throttle = throttle
-        self._allows_unpriced = allows_unpriced
         self._traffic: dict[tuple[str, ...], Traffic] = {}
         self._is_claude = settings.api == "anthropic" or (listed is not None and "claude" in listed.info.id)
 
@@ -113,7 +110,7 @@ class AdmissionControl:
         if budgets and self.reservations is not None:
             admission.budgets = budgets
             admission.traffic = self._traffic_of((call.origin.run, call.origin.user, call.origin.program))
-        elif budgets and not (self._allows_unpriced or call.is_local):
+        elif budgets and not call.is_local:
             raise UnknownPrice
         self._set_charge(admission, profile)
         return admission

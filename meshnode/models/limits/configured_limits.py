@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 
 from consensus.machines.ledger import NONE, Limit, Rules
-from meshnode.core.audit import Actor, acting_as, audit
+from meshnode.core.actor import Actor, acting_as
+from meshnode.core.audit import audit
 from meshnode.core.logs import get_logger
 from meshnode.core.task_context import UNKNOWN_USER
 from meshnode.errors import InvalidInput, MeshError, NoLeader, Overloaded

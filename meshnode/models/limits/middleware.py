@@ -71,12 +71,12 @@ def with_limits(
     spending: SpendRecords,
     throttle: Throttle | None = None,
     *,
-    unpriced: str | None = "",
+    unpriced: str = "",
 ) -> Backend:
     """Wrap a backend to enforce the mesh's limits and record spending.
 
     throttle: the endpoint's concurrency limit. unpriced: the error for a request under a budget if its price is
-    unknown; empty for the usual one, and None to allow the request.
+    unknown; empty for the usual one.
     """
     return _LimitedBackend(backend, name, settings, limits, spending, throttle, unpriced).answer
 
@@ -92,7 +92,7 @@ class _LimitedBackend:
         limits: LimitService,
         spending: SpendRecords,
         throttle: Throttle | None,
-        unpriced: str | None,
+        unpriced: str,
     ) -> None:
         self._unpriced = unpriced
         self._settings = settings
@@ -104,9 +104,7 @@ class _LimitedBackend:
         self._spending = spending
         self._server = server_account(name, settings)
         self._price = price = price_of(name, settings)
-        self._control = AdmissionControl(
-            self._server, price, settings, limits, throttle, allows_unpriced=unpriced is None
-        )
+        self._control = AdmissionControl(self._server, price, settings, limits, throttle)
         self._estimator, self._reservations = self._control.estimator, self._control.reservations
         self._learner = RateLimitLearner()
         self._next_cleanup_s = 0.0
@@ -156,7 +154,7 @@ class _LimitedBackend:
                 del self._by_price[next(iter(self._by_price))]
             settings = msgspec.structs.replace(self._settings, price_input=price[0], price_output=price[1])
             self._by_price[price] = _LimitedBackend(
-                self._backend, self._name, settings, self._limits, self._spending, self._throttle, None
+                self._backend, self._name, settings, self._limits, self._spending, self._throttle, ""
             )
         return self._by_price[price]
 

@@ -26,7 +26,7 @@ from meshnode.detached.blocking_api import BlockingDetachedRuns
 from meshnode.errors import AppError, ConfigError, InvalidInput, MeshTimeout, Unreachable
 from meshnode.evaluation.dataset import Examples
 from meshnode.evaluation.options import EvaluateOptions
-from meshnode.evaluation.promoted_state import promotion_for_run
+from meshnode.evaluation.promoted_state import starting_promotion
 from meshnode.evaluation.scheduler.eligible_nodes import versions_of
 from meshnode.integrations.dspy_provider import bind_gateway_socket, named_run, offer
 from meshnode.jobs.blocking_api import BlockingJobs
@@ -358,7 +358,7 @@ class BlockingMesh:
             'accounts'
         """
         if program is None:
-            program = self._run(promotion_for_run(self._node.mesh, name)).state
+            program = self._run(starting_promotion(self._node.mesh, name)).state
         made = self._dspy("proxy").remote(self._linked(), name, program)
         self._warn_of_version(name)
         return made

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, Unpack, cast
 
 from msgspec.structs import replace
 
+from meshnode.core.actor import JOB_VARIABLE
 from meshnode.core.config.node import Config
 from meshnode.core.host import file_descriptors
 from meshnode.core.host.node_registry import node_token
@@ -31,7 +32,6 @@ from meshnode.evaluation.request import evaluation_request
 from meshnode.evaluation.scheduler.code_view import view_for, view_with_tags
 from meshnode.evaluation.variant_race import race_variants
 from meshnode.jobs.sizes import job_sizes
-from meshnode.jobs.workspace import JOB_VARIABLE
 from meshnode.mesh import Mesh
 from meshnode.node.core.assembly import CoreAssembly
 from meshnode.node.core.node import CoreNode

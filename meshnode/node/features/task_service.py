@@ -336,7 +336,7 @@ class TaskService:
             snapshots=b"" if message.code is None else message.code.snapshots,
             trace=None if span is None else {"trace": span.trace, "span": span.id},
         )
-        running = asyncio.ensure_future(pool.run(task))
+        running = asyncio.ensure_future(pool.run(task, is_batch=message.is_batch))
         asyncio.get_running_loop().call_soon(self.advertise)  # after this tick's tasks have taken their slots
         try:
             with applying_cache_option(message.run_id, message.options):

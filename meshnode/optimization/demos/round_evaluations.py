@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from meshnode.core.serialization import pack, unpack
 from meshnode.core.text.json_text import to_common_json
+from meshnode.evaluation import failures
 from meshnode.evaluation.batched import BatchedEvaluation, UnsavedJournal
 from meshnode.evaluation.coordinator import Evaluation, Settings
 from meshnode.evaluation.journal import Written
@@ -87,7 +88,7 @@ class RoundEvaluations:
             pinned=None if spec.variables is None else unpack(spec.variables),
             run_id=spec.account,
             wait_out_outages=True,
-            repeats_server_failures=True,
+            outage_wait_s=failures.SEARCH_OUTAGE_WAIT_S,
             keep_results=False,
             good_examples=GoodExamples(),
             limits=SchedulerLimits(hedge_factor=0.0),  # hedged runs would exceed the estimate

@@ -18,7 +18,7 @@ from meshnode.core.run_warnings import collect_warnings, listen_for_warnings
 from meshnode.core.serialization import unpack
 from meshnode.errors import BudgetUsedUp, InvalidInput, MeshError
 from meshnode.evaluation.dataset import Examples, with_encoding
-from meshnode.evaluation.run_writer import open_run
+from meshnode.evaluation.run_writer import open_run, with_stored_budget
 from meshnode.mesh import Caller, Mesh, State
 from meshnode.optimization.demos.given_data import GivenData
 from meshnode.optimization.demos.journal import SignedMessageLog
@@ -39,6 +39,7 @@ from meshnode.optimization.demos.request import (
     inline_data,
     prepare,
     selection_request,
+    with_promoted_base,
 )
 from meshnode.optimization.demos.result import Selection
 from meshnode.optimization.demos.round_spec import DEFAULT_K, RUNS, THRESHOLD, DemoCount, RoundSpec
@@ -159,7 +160,8 @@ class Demos:
         self, program: str, train: Examples, given: Mapping[str, Any], options: Mapping[str, Any], started: float
     ) -> Selection:
         async with self._scope(program, options) as (mesh, completed):
-            request = selection_request(program, {**given, **completed})
+            arguments = await with_promoted_base(mesh, program, {**given, **completed})
+            request = await with_stored_budget(selection_request(program, arguments))
             train = with_encoding(train, options.get("encoding"))
             data = await GivenData.read(train, request.val, request.test)
             described = await describe_program(mesh, program, request)

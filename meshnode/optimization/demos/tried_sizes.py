@@ -9,7 +9,7 @@ from statistics import fmean, median_low
 
 from meshnode.core.text.redaction import hide_in_text
 from meshnode.evaluation.batched import costs_of, judges_of
-from meshnode.evaluation.outages import summarize
+from meshnode.evaluation.failures import summarize
 from meshnode.evaluation.results import Row, percent
 from meshnode.optimization.demos.result import TriedSize
 from meshnode.usage import Use

@@ -107,6 +107,8 @@ class TaskRequests:
             elif reply.scores is not None and reply.scores.errors:
                 errors = {name: caused_by(error, self.refusal) for name, error in reply.scores.errors.items()}
                 reply = replace(reply, scores=replace(reply.scores, errors=errors))
+            else:
+                reply = replace(reply, caught=caused_by(TaskError("ModelError", self.refusal.message), self.refusal))
         return replace(reply, waited_s=self.waited_s) if self.waited_s else reply
 
 

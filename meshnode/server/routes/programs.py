@@ -33,7 +33,8 @@ _INTERNAL_INPUTS = "mesh.dspy."
 
 async def check_budget(request: Request) -> Response:
     """Build the program, and list as "warnings" its model requests that no budget can limit."""
-    return json_response({"warnings": await budget_gaps(node_of(request).mesh, request.path_params["name"], {})})
+    gaps = await budget_gaps(node_of(request).mesh, request.path_params["name"], {})
+    return json_response({"warnings": [f"the budget cannot cover {gap}" for gap in gaps]})
 
 
 async def list_programs(request: Request) -> Response:

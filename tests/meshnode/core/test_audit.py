@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from structlog.testing import capture_logs
 
-from meshnode.core.audit import REJECTION_WINDOW_S, REJECTIONS_PER_WINDOW, Actor, RejectionLog
+from meshnode.core.actor import Actor
+from meshnode.core.audit import REJECTION_WINDOW_S, REJECTIONS_PER_WINDOW, RejectionLog
 
 
 def test_rejections_from_many_clients_are_capped_and_counted() -> None:

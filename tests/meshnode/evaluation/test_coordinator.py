@@ -16,6 +16,7 @@ from meshnode.core.serialization import unpack
 from meshnode.errors import (
     AppError,
     InvalidInput,
+    MeshError,
     UnknownMethod,
 )
 from meshnode.evaluation.coordinator import Evaluation, Settings, evaluate
@@ -282,7 +283,7 @@ async def test_misconfigured_node_is_reported_and_does_not_affect_the_score() ->
     assert message.endswith("LMUnsupportedModelError: model 'tiny' not found")
 
 
-async def test_failure_on_all_nodes_fails_each_row_without_retries() -> None:
+async def test_failure_on_all_nodes_ends_the_run_without_retries() -> None:
     class LMAuthError(Exception):
         """As above."""
 
@@ -290,9 +291,8 @@ async def test_failure_on_all_nodes_fails_each_row_without_retries() -> None:
         raise LMAuthError("no such key")
 
     nodes = [Node(name, {"qa": rejects}, 2, delay_s=0.001) for name in "ab"]
-    result = await evaluate(as_mesh(MeshStandIn(Node("caller", {}, 0), *nodes)), "qa", examples(60))
-    assert {row.error.type for row in result.results if row.error} == {"LMAuthError"}
-    assert result.failed == 60
+    with pytest.raises(MeshError, match=r"no score.*LMAuthError: no such key"):
+        await evaluate(as_mesh(MeshStandIn(Node("caller", {}, 0), *nodes)), "qa", examples(60))
     assert sum(sum(node.seen.values()) for node in nodes) <= 62
 
 

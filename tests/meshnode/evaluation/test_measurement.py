@@ -12,7 +12,7 @@ import pytest
 
 import meshnode
 import meshnode.runs
-from meshnode.errors import BudgetUsedUp, InvalidInput, UnknownMethod, Unreachable
+from meshnode.errors import BudgetUsedUp, InvalidInput, MeshError, UnknownMethod, Unreachable
 from meshnode.evaluation.metrics.results import measure
 from meshnode.runs.rescoring import score_here
 from meshnode.storage import default_url, open_runs
@@ -146,11 +146,12 @@ async def test_several_metrics_and_feedback_are_stored(node):
     assert here.scores == result.scores
 
 
-async def test_an_outage_of_a_further_metric_fails_the_row(node):
+async def test_an_outage_of_a_further_metric_leaves_no_score(node):
     def unreachable(example, prediction):
         raise Unreachable("the judge is down")
 
-    assert (await node.evaluate("qa", EXAMPLES[:2], metric=["exact", unreachable])).infrastructure_failed == 2
+    with pytest.raises(MeshError, match=r"no score.*the judge is down"):
+        await node.evaluate("qa", EXAMPLES[:2], metric=["exact", unreachable])
 
 
 @pytest.mark.parametrize(

@@ -27,9 +27,9 @@ class Outcome:
     has_given_up: bool = False
 
 
-def simulate(error_of, *, count=200, seed=0, waits=True, probe_error=None):
+def simulate(error_of, *, count=200, seed=0, waits=True, probe_error=None, max_wait_s=None, is_scored=False):
     """Run examples on 8 slots. error_of: (index, time) -> error or None. Failures are ten times faster."""
-    rng, detector, outcome = random.Random(seed), OutageDetector(waits=waits), Outcome()
+    rng, detector, outcome = random.Random(seed), OutageDetector(max_wait_s=max_wait_s), Outcome()
     queue = deque(index for index in range(count) if detector.add(index))
     running, good, done, now = [], deque(maxlen=outages.PROBES), set(), 0.0
 
@@ -55,7 +55,14 @@ def simulate(error_of, *, count=200, seed=0, waits=True, probe_error=None):
                 finish(index)
                 if not good or not detector.holds_failures:
                     good.append(index)
-            elif not detector.failed(index, error, "program", now):
+            elif not detector.failed(
+                index,
+                error,
+                "program",
+                now,
+                may_hold=waits or error is SERVER_ERROR,
+                must_pass=is_scored and error is SERVER_ERROR,
+            ):
                 finish(index)
                 outcome.failed.add(index)
         detector.good = len(good)
@@ -109,7 +116,7 @@ def test_outage_of_a_service_that_half_of_the_examples_need_is_waited_out():
 
 
 def test_slow_failures_pause_the_run_although_each_is_retried_before_the_next():
-    detector = OutageDetector(waits=True)
+    detector = OutageDetector()
     detector.good, actions = 1, []
     for index in range(outages.BURST):
         detector.add(index)
@@ -162,3 +169,21 @@ def test_server_that_is_down_from_the_start_is_awaited_for_a_while():
     outcome = simulate(lambda *_: SERVER_ERROR)
     assert outcome.has_given_up
     assert outcome.seconds > outages.UNCONFIRMED_WAIT_S
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.parametrize("every", [1, 2, 10, 199])
+@pytest.mark.parametrize("lasts", [3, 45, 10_000])
+def test_an_attached_run_scores_no_outage_however_few_examples_it_hits(seed, every, lasts):
+    rng = random.Random(seed)
+    begins, bad = rng.uniform(0, 20), set(rng.sample(range(200), 6))
+
+    def error_of(index, now):
+        if index % every == every - 1 and begins <= now < begins + lasts:
+            return SERVER_ERROR
+        return BAD if index in bad else None
+
+    outcome = simulate(error_of, seed=seed, waits=False, max_wait_s=60, is_scored=True)
+    assert outcome.failed <= bad
+    assert outcome.has_given_up == (lasts == 10_000)
+    assert outcome.seconds < 200

@@ -9,7 +9,7 @@ from structlog.testing import capture_logs
 import meshnode
 from meshnode.cli.commands import cli
 from meshnode.cli.runs import prune_audit
-from meshnode.core.audit import Actor, acting_as
+from meshnode.core.actor import Actor, acting_as
 from meshnode.core.host.node_registry import LocalNode
 from meshnode.core.server_audit import WriteAuditRecord
 from meshnode.errors import InvalidInput, Unreachable

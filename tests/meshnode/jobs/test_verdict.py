@@ -3,7 +3,7 @@
 import pytest
 
 from consensus.machines.ledger import NANO, Rules
-from meshnode.core.audit import Actor, acting_as
+from meshnode.core.actor import Actor, acting_as
 from meshnode.detached import ownership
 from meshnode.detached.notifications import message_of
 from meshnode.errors import BudgetUsedUp, InvalidInput, MeshError

@@ -51,6 +51,21 @@ async def answer_at(node, **options):
     return response.prediction["answer"], response.version
 
 
+@pytest.mark.parametrize("is_detached", [False, True])
+async def test_a_selection_starts_from_the_promoted_state_also_after_a_resume(nodes, is_detached):
+    node = await nodes.start("a", app=app, workers=1)
+    rows = [{"n": n, "answer": "tuned"} for n in range(12)]
+    await node.programs.promote("qa", {"word": "tuned"})
+    if is_detached:
+        chosen = await (await node.detached.select_demos("qa", rows, k=1)).wait()
+    else:
+        first = await node.demos.select("qa", rows, k=1, keep=True)
+        await node.programs.promote("qa", {"word": "later"})
+        chosen = await node.demos.select("qa", rows, k=1, run=first.run)
+    assert (chosen.base, chosen.has_base, chosen.state["word"]) == ({"word": "tuned"}, True, "tuned")
+    assert (await node.demos.select("qa", rows, k=1, base={})).base == {}
+
+
 async def test_every_node_follows_promotions_and_rollbacks(nodes):
     a = await nodes.start("a", app=app, workers=1)
     client = await nodes.start("client", role="client")

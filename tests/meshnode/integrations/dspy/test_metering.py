@@ -11,10 +11,11 @@ import dspy
 import pytest
 
 import meshnode
-from meshnode.evaluation.budget_check import budget_gaps
+from meshnode.dspy import Optimize
 from meshnode.evaluation.spending import spent_on
 from meshnode.integrations.dspy.program_attributes import changed_since_built
 from meshnode.programs.isolation.program_copies import Built
+from tests.meshnode.integrations.dspy.conftest import exact, examples
 from tests.meshnode.integrations.dspy.direct_requests import ordinary
 from tests.meshnode.integrations.dspy.vendor import USD, Vendor
 from tests.support.internals import node_behind, run_on
@@ -72,7 +73,7 @@ def test_a_finished_call_in_this_process_does_not_take_a_sessions_charges(vendor
     assert 1 <= len(vendor.take()) <= 4
 
 
-def test_a_model_without_a_price_is_counted_and_still_works(shared_mesh: meshnode.BlockingMesh, vendor: Vendor) -> None:
+def test_a_model_without_a_price_is_free_on_this_machine(shared_mesh: meshnode.BlockingMesh, vendor: Vendor) -> None:
     lm, run = ordinary(vendor, "homemade", cache=False), uuid.uuid4().hex
     with shared_mesh.session(run=run, runs=":memory:", budget_usd=1):
         lm("Why?")
@@ -87,9 +88,20 @@ def test_requests_of_workers_are_charged_to_the_run(mesh: meshnode.BlockingMesh)
     assert spent(mesh, run).calls == 1
 
 
-def test_a_model_without_a_price_is_reported_before_a_run(mesh: meshnode.BlockingMesh) -> None:
-    [warning] = run_on(mesh, budget_gaps(node_behind(mesh).mesh, "qa", {}))
-    assert "openai/tiny: its price is unknown" in warning
+def test_a_budget_refuses_any_other_model_without_a_price(shared_mesh: meshnode.BlockingMesh) -> None:
+    lm = dspy.LM("openai/homemade", api_base="http://models.invalid/v1", api_key="made-up", cache=False, num_retries=0)
+    refusal = "cannot cover openai/homemade: its price is unknown"
+
+    def session():
+        return shared_mesh.session(run=uuid.uuid4().hex, runs=":memory:", budget_usd=1)
+
+    with session(), pytest.raises(dspy.LMBillingError, match=refusal):
+        lm("Why?")
+    with dspy.context(lm=lm):
+        with pytest.raises(meshnode.InvalidInput, match=refusal), session():
+            pass
+        with pytest.raises(meshnode.InvalidInput, match=refusal):
+            Optimize(exact, budget_usd=1).compile(dspy.Predict("question -> answer"), trainset=examples("train"))
 
 
 def test_a_used_model_that_a_program_holds_is_no_change(vendor: Vendor) -> None:

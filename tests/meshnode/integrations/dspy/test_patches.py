@@ -106,7 +106,7 @@ def test_the_supported_versions_are_those_that_are_required():
 def test_a_budget_refuses_before_anything_is_paid(feature, hook, remove, client, budgeted, vendor):
     lm = ordinary(vendor, cache=False)
     remove(hook)
-    assert_refused(lm, dspy.LMInvalidRequestError)
+    assert_refused(lm, dspy.LMBillingError)
     with pytest.raises(Missing, match=LACKS), client.session(run="refused", runs=":memory:", budget_usd=1):
         pass
     with pytest.raises(Missing, match=LACKS), dspy.context(lm=lm):
@@ -120,7 +120,7 @@ def test_a_budget_refuses_a_call_that_would_lose_its_payer(feature, hook, remove
     monkeypatch.setenv(KEY_VARIABLE, lm.kwargs["api_key"])
     monkeypatch.setattr(upstream, "is_worker_process", lambda: True)
     remove(hook)
-    assert_refused(lm, dspy.LMInvalidRequestError)
+    assert_refused(lm, dspy.LMBillingError)
     assert not vendor.take()
 
 

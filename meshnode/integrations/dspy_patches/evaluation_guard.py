@@ -1,0 +1,129 @@
+"""Keeps DSPy from scoring an outage or a used-up budget, while a mesh is open or one of our optimizers runs.
+
+DSPy gives an example that raises its `failure_score`, and GEPA and SIMBA catch the exception even earlier. So each
+example notes the outcome of its last model request. It runs again while that is an outage, and if the outage lasts, its
+evaluation raises. MIPROv2 scores that exception too, so `guarded` raises it again at the end of a block.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, nullcontext
+from contextvars import ContextVar
+from dataclasses import dataclass
+from typing import Any
+
+import dspy
+
+from meshnode.core.backoff import backoff_delay
+from meshnode.core.task_context import paying_user, run_user
+from meshnode.errors import MeshError
+from meshnode.evaluation import failures
+from meshnode.integrations.dspy_provider import is_connected
+from meshnode.programs.tasks.result import TaskError
+
+_SETTING = "_mesh_attempt"  # takes an example's `_Attempt` to DSPy's threads; the "_" prefix keeps it local
+
+
+@dataclass
+class _Attempt:
+    """One run of an example. failure: that of its last model request, unless the program is to blame."""
+
+    failure: TaskError | None = None
+
+
+@dataclass
+class _Block:
+    """error: why an evaluation in the block has no score."""
+
+    error: MeshError | None = None
+
+
+_block: ContextVar[_Block | None] = ContextVar("guarded block", default=None)
+
+
+@contextmanager
+def guarded() -> Iterator[None]:
+    """Guard all of DSPy's parallel work in a block. Raises the error of an evaluation in it, even a caught one."""
+    outer = _block.get()
+    block = outer or _Block()
+    _block.set(block)
+    try:
+        yield
+    finally:
+        _block.set(outer)  # not a token, because a notebook may end the block in another context
+    if block.error is not None:
+        raise block.error
+
+
+def note_outcome(error: BaseException | None) -> None:
+    """Record how a model request or a remote call of the current example has ended."""
+    attempt: _Attempt | None = dspy.settings.get(_SETTING)
+    if attempt is not None:
+        attempt.failure = None if error is None else _failure_of(error)
+
+
+def _failure_of(error: BaseException) -> TaskError | None:
+    if isinstance(error, MeshError) and isinstance(error, TimeoutError):  # the example's own timeout
+        return None
+    failure = TaskError.from_exception(error)
+    return failure if failures.budget_error_of(failure) or failures.is_infrastructure_failure(failure) else None
+
+
+def _compile(original: Callable[..., Any], *args: Any, **options: Any) -> Any:
+    with guarded() if is_connected() else nullcontext():
+        return original(*args, **options)
+
+
+def _execute(original: Callable[..., Any], executor: Any, function: Callable[[Any], Any], data: Any) -> Any:
+    block = _block.get()
+    if block is None and not (executor.compare_results and is_connected()):  # only `dspy.Evaluate` compares
+        return original(executor, function, data)
+    block = block or _Block()
+    results = original(executor, _Examples(function, block).run, data)
+    if block.error is not None:
+        raise block.error
+    return results
+
+
+class _Examples:
+    """Runs the examples of one evaluation, from several threads."""
+
+    def __init__(self, function: Callable[[Any], Any], block: _Block) -> None:
+        self._function = function
+        self._block = block
+        self._user = paying_user()
+        self._has_succeeded = False
+
+    def run(self, example: Any) -> Any:
+        """Return an example's result, or None if the evaluation has no score."""
+        deadline = None
+        delay_s = 0.0
+        while self._block.error is None:
+            result, failure = self._attempt(example)
+            if failure is None:
+                self._has_succeeded = True
+                return result
+            deadline = deadline or time.monotonic() + failures.OUTAGE_WAIT_S
+            if (used_up := failures.budget_error_of(failure)) is not None:
+                self._block.error = used_up
+            elif time.monotonic() >= deadline or not (self._has_succeeded or failures.may_pass(failure)):
+                self._block.error = failures.outage_error(failure)
+            else:
+                delay_s = backoff_delay(delay_s, failures.MAX_DELAY_S, minimum=failures.FIRST_DELAY_S)
+                time.sleep(delay_s)
+        return None
+
+    def _attempt(self, example: Any) -> tuple[Any, TaskError | None]:
+        attempt = _Attempt()
+        token = run_user.set(self._user)
+        try:
+            with dspy.context(**{_SETTING: attempt}):
+                return self._function(example), attempt.failure
+        except Exception as error:
+            if (failure := attempt.failure or _failure_of(error)) is None:
+                raise
+            return None, failure
+        finally:
+            run_user.reset(token)

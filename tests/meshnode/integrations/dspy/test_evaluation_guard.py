@@ -1,0 +1,138 @@
+"""While a mesh is open, DSPy scores neither an outage nor a used-up budget."""
+
+import getpass
+import uuid
+
+import dspy
+import pytest
+
+import meshnode
+from meshnode.evaluation import failures
+from meshnode.integrations import dspy_provider
+from tests.meshnode.integrations.dspy.direct_requests import ordinary
+from tests.meshnode.integrations.dspy.vendor import USD
+
+pytestmark = [pytest.mark.xdist_group("dspy"), pytest.mark.filterwarnings("ignore::DeprecationWarning")]
+
+DEVSET = [dspy.Example(number=number).with_inputs("number") for number in range(12)]
+
+
+class Asks(dspy.Module):
+    """Calls a model, after `before(number)`. It is always right, unless it catches an error."""
+
+    def __init__(self, lm, before=lambda number: None, catches=()):
+        self.predict = dspy.Predict("number -> answer")
+        self.ask = lambda number: (before(number), lm(str(number)))
+        self.catches = catches
+
+    def forward(self, number):
+        try:
+            self.ask(number)
+        except self.catches:
+            return dspy.Prediction(answer="unknown")
+        return dspy.Prediction(answer="right")
+
+
+def is_right(example, prediction, *_):
+    return prediction.answer == "right"
+
+
+def evaluate(program, threads=1):
+    return dspy.Evaluate(devset=DEVSET, metric=is_right, num_threads=threads, max_errors=100)(program)
+
+
+def failing(vendor, monkeypatch, attempts):
+    """Return a `before` with which the vendor fails for this many attempts from example 5 on."""
+    left = [attempts]
+
+    def before(number):
+        is_down = number >= 5 and left[0] > 0
+        left[0] -= is_down
+        monkeypatch.setattr(vendor, "status", 503 if is_down else 200)
+
+    return before
+
+
+@pytest.fixture(autouse=True)
+def _quick(monkeypatch, shared_mesh):
+    monkeypatch.setattr(failures, "FIRST_DELAY_S", 0.01)
+    monkeypatch.setattr(failures, "MAX_DELAY_S", 0.01)
+
+
+@pytest.mark.parametrize("catches", [(), dspy.LMError])
+def test_a_passing_outage_is_waited_out(vendor, monkeypatch, catches):
+    assert evaluate(Asks(ordinary(vendor, cache=False), failing(vendor, monkeypatch, 3), catches)).score == 100
+
+
+def test_a_lasting_outage_leaves_no_score(shared_mesh, vendor, monkeypatch):
+    monkeypatch.setattr(failures, "OUTAGE_WAIT_S", 0.05)
+    program = Asks(ordinary(vendor, cache=False), failing(vendor, monkeypatch, 10**6))
+    ours = shared_mesh.Evaluate(devset=DEVSET, metric=is_right, num_threads=1, keep=False)
+    for run in (evaluate, ours):
+        with pytest.raises(meshnode.MeshError, match="no score, because a server") as raised:
+            run(program)
+        assert raised.value.reason == "outage"
+    assert (ours.partial.score, len(ours.partial.results)) == (100, 5)
+
+
+def test_a_failure_of_the_program_is_scored_as_usual(vendor, monkeypatch):
+    def before(number):
+        monkeypatch.setattr(vendor, "status", 400 if number < 3 else 200)
+
+    assert evaluate(Asks(ordinary(vendor, cache=False), before)).score == 75
+
+
+@pytest.mark.parametrize("caught", [(), meshnode.BudgetUsedUp])  # as MIPROv2 does
+def test_a_session_at_its_budget_raises_and_keeps_that_budget(shared_mesh, vendor, tmp_path, caught):
+    program = Asks(ordinary(vendor, cache=False))
+    names = {"run": uuid.uuid4().hex, "runs": f"sqlite:///{tmp_path}/runs.db"}
+
+    def work():
+        try:
+            return evaluate(program).score
+        except caught:
+            return 0
+
+    for budget_usd in (3.5 * USD, None):
+        session = shared_mesh.session(budget_usd=budget_usd, **names)
+        with pytest.raises(meshnode.BudgetUsedUp), session:
+            work()
+        assert session.is_over_budget
+    assert len(vendor.take()) <= 4
+    with shared_mesh.session(budget_usd=1, **names):
+        assert work() == 100
+
+
+def test_gepa_ends_although_it_catches_its_programs_errors(shared_mesh, vendor, monkeypatch):
+    monkeypatch.setattr(failures, "OUTAGE_WAIT_S", 0.05)
+    lm = ordinary(vendor, cache=False)
+    gepa = shared_mesh.GEPA(
+        metric=lambda gold, pred, trace, pred_name, pred_trace: 0.5,
+        max_metric_calls=60,
+        reflection_lm=lm,
+        num_threads=1,
+    )
+    calls = iter(range(10**6))
+
+    def before(_):  # after the base's scores, when GEPA captures traces
+        monkeypatch.setattr(vendor, "status", 200 if next(calls) < len(DEVSET) else 503)
+
+    with pytest.raises(meshnode.MeshError, match="no score"):
+        gepa.compile(Asks(lm, before), trainset=DEVSET)
+
+
+def test_only_evaluations_count_for_the_user(vendor):
+    users = []
+    program = Asks(lambda _: users.append(dspy_provider.current_origin().user))
+    program(number=0)
+    evaluate(program, threads=2)
+    assert users == ["", *[getpass.getuser()] * len(DEVSET)]
+
+
+def test_the_judge_of_a_function_counts_against_the_budget(vendor):
+    app = meshnode.App()
+    app.program("echo")(lambda: lambda inputs: inputs)
+    lm = ordinary(vendor, cache=False)
+    with meshnode.connect(app=app, seeds=()) as mesh, pytest.raises(meshnode.BudgetUsedUp):
+        mesh.evaluate("echo", [{"n": n} for n in range(20)], metric=lambda *_: bool(lm("Right?")), budget_usd=3.5 * USD)
+    assert len(vendor.take()) < 20
