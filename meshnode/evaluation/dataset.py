@@ -40,6 +40,12 @@ def size_of(examples: Examples) -> int | None:
     return len(examples) if isinstance(examples, Sized) and _files_of(examples) is None else None
 
 
+def can_be_read_again(examples: Examples) -> bool:
+    """Return whether the examples are known to outlast an iteration."""
+    files = examples if isinstance(examples, DataFiles) else _files_of(examples)
+    return isinstance(examples, Sized) if files is None else files.can_be_read_again
+
+
 async def batches(examples: Examples, limit: int | None = None) -> AsyncIterator[Sequence[Any]]:
     """Yield up to `limit` examples in order, in small batches. A source that may block is read in a thread."""
     if isinstance(examples, AsyncIterable):
@@ -132,6 +138,11 @@ def with_original(fields: Mapping[str, Any], original: bytes | None) -> Mapping[
 def original_of(fields: Mapping[str, Any]) -> bytes | None:
     """Return what `as_mapping` has kept of an example besides these fields."""
     return fields.original if type(fields) is _Fields else None
+
+
+def packed_with_original(fields: Mapping[str, Any], index: int) -> bytes:
+    """Serialize an example as the pair (fields, original), for a worker that inspects it."""
+    return pack([dict(fields), original_of(fields)], name=f"example {index}")
 
 
 def serializable(fields: Mapping[str, Any]) -> dict[str, Any]:

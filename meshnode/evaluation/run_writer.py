@@ -27,6 +27,7 @@ from meshnode.errors import AppError, BudgetUsedUp, InvalidInput, MeshError, Too
 from meshnode.evaluation import forward_rows
 from meshnode.evaluation.request import LABELS, METRICS, PROMOTION, PreparedRun, RunRequest
 from meshnode.evaluation.results import EvaluationResult
+from meshnode.programs.metric_labels import is_labels_error
 from meshnode.storage import default_url, open_runs
 from meshnode.storage.buffered_writer import Autosave
 from meshnode.storage.run_liveness import RunHeartbeat, claim_run
@@ -140,7 +141,8 @@ class OpenRun:
         with self._stack:
             self._heartbeat.end()
             is_untouched = not self._has_rows
-            if self._is_discarded or (isinstance(error, REFUSED) and is_untouched and self.resumed_from is None):
+            is_rejected = isinstance(error, REFUSED) and not is_labels_error(error)  # that may follow paid calls
+            if self._is_discarded or (is_rejected and is_untouched and self.resumed_from is None):
                 with suppress(MeshError):  # do not mask the original error
                     self.store.delete_run(self.run_id)
                 return
@@ -264,6 +266,8 @@ def _check_resumable(run: Run, kind: str, identity: Mapping[str, Any]) -> None:
         )
     now = msgspec.json.decode(msgspec.json.encode(storable({**_OMITTED, **identity})))
     for name, before in {"program": run.program, **_OMITTED, **run.settings}.items():
+        if name == LABELS and before is None:
+            continue  # the run may have ended for lack of the option
         if name in now and now[name] != before:
             raise InvalidInput(
                 f"run {run.run_id} has {name} {before!r}, not {now[name]!r}; resume it with its original settings, or "

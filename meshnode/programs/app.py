@@ -160,8 +160,8 @@ class App:
         Args:
             name: the name to give as `--metric` or `metric=`.
             labels: the form in which the metric of a DSPy program gets the values of a data file. "typed": as objects
-                of the signature's types. "written": as the file has them. With either, it gets a real `dspy.Example`
-                and the program's own result. By default a value serves as both forms, and an ambiguous use warns.
+                of the signature's types. "written": as the file has them. Without the option, a run is refused if the
+                two forms of a label differ.
 
         Raises:
             AppError: the name is invalid or taken, `labels` is invalid, or the function has another signature.

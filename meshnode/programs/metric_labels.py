@@ -3,13 +3,18 @@
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable
+import reprlib
+from collections.abc import Callable, Mapping
 from typing import Any, Literal, TypeAlias, get_args
+
+from meshnode.errors import InvalidInput, MeshError
+from meshnode.recovery import Reason
 
 Labels: TypeAlias = Literal["typed", "written"]
 LABELS: tuple[Labels, ...] = get_args(Labels)
 
 _ATTRIBUTE = "_mesh_labels"  # `functools.wraps` passes it on to further wrappers
+_SHORT = reprlib.Repr(maxlevel=2, maxstring=60, maxother=60)
 
 
 def with_labels(metric: Callable[..., Any], labels: Labels | None) -> Callable[..., Any]:
@@ -31,3 +36,50 @@ def labels_of(metric: Any) -> Labels | None:
     """Return a metric's option, or None if it has none."""
     labels: Labels | None = getattr(metric, _ATTRIBUTE, None)
     return labels
+
+
+def label_differences(written: Mapping[str, Any], typed: Mapping[str, Any]) -> dict[str, str]:
+    """Describe both forms of each column whose typed form is not the written one."""
+    return {
+        column: f"{column!r} is {_shown(value)} as written and {_shown(typed[column])} as typed"
+        for column, value in written.items()
+        if column in typed and not _is_same(value, typed[column])
+    }
+
+
+def labels_error(difference: str, app_name: str | None) -> InvalidInput:
+    """Build the error for a metric that needs the option. app_name: its name, unless it was passed as a function."""
+    if app_name is None:
+        remedy = 'pass labels="typed" with the metric'
+    else:
+        remedy = f'write @app.metric("{app_name}", labels="typed")'
+    return InvalidInput(
+        f'the metric must choose a form, because {difference}; {remedy}, or labels="written"',
+        reason=Reason.NEEDS_LABELS,
+    )
+
+
+def is_labels_error(error: BaseException) -> bool:
+    """Return whether an error is a `labels_error`, which ends a run instead of failing a row."""
+    return isinstance(error, MeshError) and error.reason == Reason.NEEDS_LABELS
+
+
+def _shown(value: Any) -> str:
+    return _SHORT.repr(value).replace("\n", " ")
+
+
+def _is_same(written: Any, typed: Any) -> bool:
+    kind = type(typed)
+    if written is typed:
+        return True
+    if {type(written), kind} == {int, float}:  # JSON has one type of number
+        return bool(written == typed)
+    if type(written) is str and kind.__name__ == "Reasoning" and kind.__module__.startswith("dspy."):
+        return True  # the text that ChainOfThought adds to a signature
+    if type(written) is not kind:
+        return False
+    if kind in (list, tuple):
+        return len(written) == len(typed) and all(map(_is_same, written, typed))
+    if kind is dict:
+        return written.keys() == typed.keys() and all(_is_same(value, typed[key]) for key, value in written.items())
+    return kind is not str or bool(written == typed)  # a validator may rewrite text; other objects came with their type

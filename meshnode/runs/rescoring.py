@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import reprlib
 import time
 from base64 import b64encode
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -15,10 +16,12 @@ from meshnode.core.run_warnings import collect_warnings, listen_for_warnings, wa
 from meshnode.core.serialization import unpack
 from meshnode.core.spill_buffer import SpillBuffer
 from meshnode.core.text.counts import counted
+from meshnode.core.text.suggestions import spelling_in
 from meshnode.core.user_types import stand_ins
 from meshnode.errors import BudgetUsedUp, InvalidInput
 from meshnode.evaluation.dataset import packed_pair
-from meshnode.evaluation.metrics.results import Metrics, as_list, measure, resolve
+from meshnode.evaluation.metrics.arguments import is_users
+from meshnode.evaluation.metrics.results import Metrics, measure, resolve
 from meshnode.evaluation.request import KIND, LABELS, METRICS, PreparedRun, metric_settings
 from meshnode.evaluation.result_warnings import with_warnings
 from meshnode.evaluation.results import EvaluationResult, Row, Spent
@@ -26,8 +29,9 @@ from meshnode.evaluation.row_aggregator import RowAggregator
 from meshnode.evaluation.run_writer import OpenRun
 from meshnode.evaluation.stored_row import packed_values, to_row, with_scores
 from meshnode.programs.adapters import default_adapter
-from meshnode.programs.metric_labels import Labels, labels_of
+from meshnode.programs.metric_labels import Labels, is_labels_error, labels_of
 from meshnode.programs.tasks.result import TaskError
+from meshnode.recovery import Reason
 from meshnode.runs.titles import shown_kind
 from meshnode.storage.runs import NAME, PAGE_BYTES, PAGE_ROWS, Finished, Run, Runs
 
@@ -45,7 +49,7 @@ def score_here(metrics: Metrics) -> Score:
     functions = resolve(metrics)
     adapter = default_adapter()
     restore = None if adapter is None else adapter.restorer(list(functions.values()))
-    options = {labels_of(one) for one in as_list(metrics) if callable(one)}
+    options = {labels_of(one) for one in functions.values() if is_users(one)}
 
     def score(inputs: Iterable[Mapping[str, Any]], on_row: Callable[[Row], None]) -> None:
         for index, given in enumerate(inputs):
@@ -53,11 +57,13 @@ def score_here(metrics: Metrics) -> Score:
             try:
                 example, prediction = map(unpack, pair)
                 if options:
-                    _warn_of_lost_types(example, prediction, options)
+                    _check_lost_types(example, prediction, options)
                 if restore is not None:
                     prediction = restore(example, prediction, b"")
                 value, details = measure(functions, example, prediction)
             except Exception as error:
+                if is_labels_error(error):
+                    raise
                 on_row(Row(index, 0.0, error=TaskError.from_exception(error)))
             else:
                 on_row(Row(index, value).with_details(details))
@@ -65,13 +71,23 @@ def score_here(metrics: Metrics) -> Score:
     return score
 
 
-def _warn_of_lost_types(example: Mapping[str, Any], prediction: Mapping[str, Any], options: set[Labels | None]) -> None:
+def _check_lost_types(example: Mapping[str, Any], prediction: Mapping[str, Any], options: set[Labels | None]) -> None:
+    """Raise InvalidInput if a label may have a typed form, which only a node knows, and is not taken as written."""
     advice = 'pass mesh= and labels="typed" for the types of a DSPy signature'
+    for name, value in prediction.items():
+        label = example.get(spelling_in(name, example) or name)
+        if options != {"written"} and _may_stand_for(label, value):
+            forms = f"{name!r} is {reprlib.repr(label)} as written, and its prediction is {reprlib.repr(value)}"
+            raise InvalidInput(f'{forms}; {advice}, or labels="written"', reason=Reason.NEEDS_LABELS)
     for placeholder in stand_ins([example, prediction]):
         warn(f"the metric got a placeholder for a stored {placeholder.type}; evaluate again, or {advice}")
-    typed = [name for name, value in prediction.items() if not isinstance(value, str | None)]
-    if None in options and any(isinstance(example.get(name), str) for name in typed):
-        warn(f'the metric got labels as text, unlike their predictions; confirm with labels="written", or {advice}')
+
+
+def _may_stand_for(label: Any, predicted: Any) -> bool:
+    """Return whether a label is text that may spell a value of the predicted type."""
+    if not isinstance(label, str) or isinstance(predicted, str | None):
+        return False
+    return not isinstance(predicted, list | dict) or label.lstrip().startswith(("[", "{", "("))
 
 
 def rescore(

@@ -23,8 +23,9 @@ from meshnode.core.serialization import pack, unpack
 from meshnode.core.task_context import tool_depth
 from meshnode.core.text.suggestions import did_you_mean
 from meshnode.core.tracebacks import redacted_fault
-from meshnode.errors import Closed, InvalidInput, MeshError, MeshTimeout, UnknownMethod, to_fault
+from meshnode.errors import Closed, ConfigError, InvalidInput, MeshError, MeshTimeout, UnknownMethod, to_fault
 from meshnode.programs.app import App
+from meshnode.programs.metric_labels import is_labels_error
 from meshnode.programs.tasks.ownership import begin_call
 from meshnode.programs.tasks.result import BatchScore, TaskError, TaskReply
 from meshnode.programs.tasks.timeouts import UNDECLARED, build_s, build_timeout_error, run_s, run_timeout_error
@@ -179,7 +180,7 @@ class Runner:
     def _run(self, job: int, task: Task) -> None:
         self._free_slots -= 1
         running = self._running[job] = _Running(job, task)
-        running.program = ready_program(self._programs, task)
+        running.program = ready_program(self._app, self._programs, task)
         running.is_built = running.program is not None
         self._arm(running)
         if running.program is not None and running.program.is_async:
@@ -371,9 +372,9 @@ class Runner:
                 running.program = program
                 return
         try:
-            inputs, metric, _ = prepare(self._app, task)
+            inputs, metric, _ = prepare(self._app, task, program)
         except MeshError as error:
-            running.outcome = Declined(running.job, to_fault(error))
+            running.outcome = _declined(running.job, error)
             return
         # A fresh context keeps context variables from leaking into the next run.
         running.outcome = Context().run(self._call_sync, running, program, inputs, metric)
@@ -401,6 +402,8 @@ class Runner:
                 score = metric(value)
                 batch = score_batch(self._app, self._programs, running.work)
         except BaseException as raised:  # includes SystemExit, which must end only the run, not the worker
+            if is_labels_error(raised):
+                return _declined(running.job, raised)
             error = describe(raised)
         return Done(running.job, recorder.reply(prediction, score, error, batch))
 
@@ -410,7 +413,7 @@ class Runner:
         prediction, score, error = b"", UNSCORED, None
         try:
             try:
-                inputs, metric, is_immediate = prepare(self._app, task)
+                inputs, metric, is_immediate = prepare(self._app, task, program)
             except MeshError as refused:
                 running.outcome = Declined(running.job, to_fault(refused))
                 return
@@ -496,6 +499,12 @@ def _propagate_depth(running: _Running) -> None:
     if isinstance(running.work, RunTool):
         running.end_call = begin_call(running.work.owner)
     tool_depth.set(running.work.depth)
+
+
+def _declined(job: int, error: BaseException) -> Declined:
+    if is_labels_error(error):  # for an InvalidInput, a coordinator of release 0.9.0 would score the row 0
+        error = ConfigError(str(error), reason=Reason.NEEDS_LABELS)
+    return Declined(job, to_fault(error))
 
 
 def describe(error: BaseException) -> TaskError:

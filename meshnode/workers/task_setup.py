@@ -16,8 +16,16 @@ from meshnode.errors import InvalidInput
 from meshnode.programs import script_state
 from meshnode.programs.app import App
 from meshnode.programs.isolation.random_generators import copied_generators, has_drawn
+from meshnode.programs.metric_labels import labels_error
 from meshnode.programs.tasks.inputs import case_tolerant
-from meshnode.programs.tasks.observation import AS_DEMOS, ObservedVariables, TaskObserver, current_observer
+from meshnode.programs.tasks.observation import (
+    AS_DEMOS,
+    LABEL_DIFFERENCE,
+    WITHOUT_LABELS,
+    ObservedVariables,
+    TaskObserver,
+    current_observer,
+)
 from meshnode.programs.tasks.result import BatchScore, Observed, Scores, TaskError, TaskReply, TypedPrediction
 from meshnode.recovery import Reason
 from meshnode.state.variable_declarations import guarded
@@ -33,20 +41,36 @@ UNSCORED: Scored = None, None
 BATCH_S = 0.25  # after this long, the rest of a batch is left to other tasks
 
 
-def ready_program(programs: Programs, task: Task) -> Program | None:
+def ready_program(app: App, programs: Programs, task: Task) -> Program | None:
     """Return the task's program, or None if it needs building. For a stored prediction, it returns that prediction."""
     if task.options is not None and task.options.finds_budget_gaps:
-        return Program(task.program, partial(_inspect, programs, task))
+        return Program(task.program, partial(_inspect, app, programs, task))
     if task.options is not None and (packed := task.options.prediction) is not None:
         return Program(task.program, lambda _inputs: programs.typing_of(task.program)(unpack(packed)))
     return None if task.options is not None and task.options.rebuild else programs.built(task.program, task.state)
 
 
-def _inspect(programs: Programs, task: Task, inputs: Mapping[str, Any]) -> dict[str, Any]:
+def _inspect(app: App, programs: Programs, task: Task, inputs: Mapping[str, Any]) -> dict[str, Any]:
     if AS_DEMOS in inputs:
         served: Any = programs.build(task.program, None).function
         return {AS_DEMOS: served.as_demos(inputs[AS_DEMOS])}
+    if LABEL_DIFFERENCE in inputs:
+        served = programs.build(task.program, task.state).function
+        if not _has_typed_outputs(served):
+            return {}
+        differences = (served.label_difference(*unpack(one)) for one in inputs[LABEL_DIFFERENCE])
+        return {LABEL_DIFFERENCE: next(filter(None, differences), None), WITHOUT_LABELS: _without_labels(app.metrics)}
     return programs.describe(task.program, task.state, "with_reflection_prompt" in inputs)
+
+
+def _has_typed_outputs(served: Any) -> bool:
+    return hasattr(served, "has_typed_outputs") and bool(served.has_typed_outputs())
+
+
+def _without_labels(metrics: Mapping[str, Any]) -> list[str]:
+    from meshnode.evaluation.metrics.arguments import lacks_labels
+
+    return [name for name, metric in metrics.items() if lacks_labels(metric)]
 
 
 def build_program(app: App, programs: Programs, task: Task) -> Program:
@@ -56,7 +80,7 @@ def build_program(app: App, programs: Programs, task: Task) -> Program:
     return programs.build(task.program, task.state)
 
 
-def prepare(app: App, task: Task) -> tuple[Any, Metric | None, bool]:
+def prepare(app: App, task: Task, program: Program) -> tuple[Any, Metric | None, bool]:
     """Return the inputs, the metric, and whether the metric may run on the loop. Raises InvalidInput, UnknownMethod."""
     if task.metric is not None:  # before the inputs, so that a task without any can check the metric
         from meshnode.evaluation import metrics
@@ -84,12 +108,17 @@ def prepare(app: App, task: Task) -> tuple[Any, Metric | None, bool]:
         return inputs, None, True
     # Unpack again, because the program may mutate its inputs.
     example = unpack(task.example if task.example is not None else task.inputs)
+    served: Any = program.function
+    if _has_typed_outputs(served) and (names := _without_labels(functions)):
+        difference = served.label_difference(example, options.original if options else None)
+        if difference is not None:
+            raise labels_error(difference, names[0])
 
     def score(prediction: Any) -> Scored:
         if (observer := current_observer.get()) is not None:
             observer.start_scoring()
         start_scoring()
-        scored = metric_results.measure(functions, example, prediction)
+        scored = metric_results.measure(functions, example, prediction, of_app=True)
         if options is not None and options.traced:
             step_feedback.add_step_feedback(functions, example, prediction, recorded_steps())
         return scored

@@ -39,15 +39,6 @@ def parse_cell(text: str) -> Any:
     return value
 
 
-def is_printed_collection(text: str) -> bool:
-    """Return whether a cell starts like a list or dict, and is not JSON."""
-    try:
-        json.loads(text)
-    except ValueError, RecursionError:
-        return text.lstrip().startswith(_STARTS)
-    return False
-
-
 def _as_literal(text: str) -> str:
     """Drop the names of enums and numpy's types, and add omitted commas: Python would read ['a' 'b'] as ['ab']."""
     parts = []

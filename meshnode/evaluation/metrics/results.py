@@ -7,6 +7,7 @@ from typing import Any, SupportsFloat, TypeAlias
 
 from meshnode.evaluation.metrics import Metric, as_score, find
 from meshnode.evaluation.metrics.arguments import metric_arguments
+from meshnode.programs.metric_labels import is_labels_error
 from meshnode.programs.tasks.result import Scores, TaskError
 
 MAX_SCORES = 64  # per metric
@@ -33,10 +34,13 @@ def resolve(metrics: Metrics, own: Mapping[str, Metric] | None = None) -> dict[s
     return found
 
 
-def measure(metrics: Mapping[str, Metric], example: Any, prediction: Any) -> tuple[float, Scores | None]:
+def measure(
+    metrics: Mapping[str, Metric], example: Any, prediction: Any, *, of_app: bool = False
+) -> tuple[float, Scores | None]:
     """Return the first metric's score, and the details if there are any.
 
     An error of the first metric is raised. Any other metric that raises scores 0, so it cannot change the run's score.
+    A `labels_error` is always raised. of_app: the names are those of an app, which that error's advice depends on.
     """
     scores: dict[str, float] = {}
     feedback: list[str] = []
@@ -44,9 +48,10 @@ def measure(metrics: Mapping[str, Metric], example: Any, prediction: Any) -> tup
     has_several = len(metrics) > 1
     for name, metric in metrics.items():
         try:
-            scores[name], parts, text = _apply(metric, example, prediction)
+            with metric_arguments(metric, example, prediction, name if of_app else None) as arguments:
+                scores[name], parts, text = _read(metric(*arguments))
         except Exception as error:
-            if not scores:
+            if not scores or is_labels_error(error):
                 raise
             errors[name] = TaskError.from_exception(error)
             scores[name], parts, text = 0.0, {}, f"{errors[name].type}: {errors[name].message}"
@@ -57,19 +62,6 @@ def measure(metrics: Mapping[str, Metric], example: Any, prediction: Any) -> tup
     if len(scores) == 1 and not feedback:
         return score, None
     return score, Scores(scores if len(scores) > 1 else {}, "\n".join(feedback)[:MAX_FEEDBACK_CHARS], errors)
-
-
-def _apply(metric: Metric, example: Any, prediction: Any) -> tuple[float, dict[str, float], str]:
-    example, prediction, views = metric_arguments(metric, example, prediction)
-    if views is None:
-        return _read(metric(example, prediction))
-    try:
-        result = _read(metric(example, prediction))
-    except TypeError, ValueError, LookupError, AttributeError, AssertionError:  # a view may be the cause
-        views.warn_of_ambiguity(score=0.0)
-        raise
-    views.warn_of_ambiguity(score=result[0])
-    return result
 
 
 def _read(result: Any) -> tuple[float, dict[str, float], str]:

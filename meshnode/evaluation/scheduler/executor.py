@@ -19,13 +19,14 @@ from typing import Protocol, TypeAlias, cast
 import msgspec
 
 from meshnode.core.run_warnings import warn
-from meshnode.errors import MeshError, MeshTimeout, Unreachable
+from meshnode.errors import InvalidInput, MeshError, MeshTimeout, Unreachable
 from meshnode.evaluation.scheduler.effects import Cancel, Count, Effect, Fail, Send, Starved, Stuck
 from meshnode.evaluation.scheduler.eligible_nodes import classify
 from meshnode.evaluation.scheduler.messages import HasDelayedTasks, RunTask, TaskReply
 from meshnode.evaluation.scheduler.plan import Failure, Plan
 from meshnode.mesh import Mesh
 from meshnode.programs.tasks.model_requests import MAX_WAIT_S
+from meshnode.recovery import Reason
 
 REPLY_GRACE_S = 20.0  # covers the round trip, and the node's detection of a blocked worker
 QUERY_TIMEOUT_S = 5.0
@@ -268,6 +269,9 @@ class PlanExecutor:
         except asyncio.CancelledError:
             return self._failed(call, seconds, Unreachable("the call was cancelled in flight"))
         except MeshError as error:
+            if error.reason == Reason.NEEDS_LABELS:  # no other node would do better
+                self._owner.abort(send.index, InvalidInput(str(error), reason=error.reason))
+                return []
             return self._failed(call, seconds, error)
         except TimeoutError:
             return self._failed(call, seconds, MeshTimeout(f"no answer within {seconds:.0f} s"))

@@ -152,7 +152,8 @@ class BootstrappedProgram:
             return None
         if (observer := current_observer.get()) is not None:
             observer.start_scoring()
-        return measure({"metric": wraps(metric)(lambda *pair: metric(*pair, trace))}, example, prediction)[0]
+        traced = wraps(metric)(lambda *pair: metric(*pair, trace))
+        return measure({self._options.metric: traced}, example, prediction, of_app=True)[0]
 
 
 def encode_fields(demo: Any, classes: Classes) -> dict[str, Any]:

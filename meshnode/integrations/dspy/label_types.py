@@ -14,7 +14,7 @@ from uuid import UUID
 from meshnode.core.text.cell_values import parse_cell
 from meshnode.core.text.suggestions import other_case, spelling_in
 from meshnode.integrations.dspy.predictor_inputs import invalid_value_warning
-from meshnode.integrations.dspy.typed_values import validated
+from meshnode.integrations.dspy.typed_values import is_plain, validated
 
 
 class CheckedLabels(NamedTuple):
@@ -32,6 +32,16 @@ def output_types(signatures: Sequence[Any]) -> dict[str, Any]:
         for name, field in signature.output_fields.items():
             found.setdefault(name, []).append(field.annotation)
     return {name: kinds[0] for name, kinds in found.items() if all(kind == kinds[0] for kind in kinds)}
+
+
+def types_of(fields: Mapping[str, Any]) -> dict[str, Any]:
+    """Return an annotation for each value that is an object, or a list of objects."""
+    kinds = {name: _type_of(value) for name, value in fields.items()}
+    return {name: kind for name, kind in kinds.items() if not is_plain(kind)}
+
+
+def _type_of(value: Any) -> Any:
+    return list.__class_getitem__(type(value[0])) if type(value) is list and value else type(value)
 
 
 def choices_of(signature: Any) -> dict[str, list[str]]:
@@ -54,8 +64,9 @@ def _choices(kind: Any) -> list[str]:
     return [value for part in parts for value in part] if all(parts) else []
 
 
-def check_labels(written: Mapping[str, Any], kinds: Mapping[str, Any], predicted: Mapping[str, Any]) -> CheckedLabels:
-    """Give each label its type in `kinds`. predicted: the fields of the row's prediction, if there is one."""
+def check_labels(written: Mapping[str, Any], outputs: Mapping[str, Any], predicted: Mapping[str, Any]) -> CheckedLabels:
+    """Give each label its type in `outputs`, or else that of its field in the row's prediction, if there is one."""
+    kinds = {**types_of(predicted), **outputs}
     checked = CheckedLabels({}, [], [])
     for name in {**kinds, **predicted}:
         column = spelling_in(name, written)
@@ -81,11 +92,13 @@ def check_labels(written: Mapping[str, Any], kinds: Mapping[str, Any], predicted
                 f"answers, give --map {name}:json={column}"
             )
         elif type(value) is not str and (kinds.get(name, str) is str or _holds(label, type(value))):
-            checked.typed_warnings.append(
-                f"{name!r} stays text, because the signatures do not give it the type of its prediction, "
-                f"{type(value).__name__}; convert it with --map {name}:TYPE={column}, or in the metric with "
-                'labels="written"'
-            )
+            try:
+                checked.values[column] = _like(label, value)
+            except ValueError:
+                checked.typed_warnings.append(
+                    f"a value of {name!r} stays text, because it does not fit the type of its prediction, "
+                    f'{type(value).__name__}; convert it in the metric with labels="written"'
+                )
     return checked
 
 
@@ -120,6 +133,14 @@ def _spellings(predicted: Mapping[str, Any], labels: Collection[str]) -> set[str
         elif isinstance(value, Number | UUID) and other_case(name, labels) is None:  # else an id may match by chance
             found.append(value)
     return {str(one).casefold() for one in found}
+
+
+def _like(label: str, predicted: Any) -> Any:
+    """Convert a label to the type of a predicted value. Raises ValueError."""
+    if type(predicted) is int:  # in another row, the program may return a fraction
+        return validated(label, int | float)
+    kind = _type_of(predicted)
+    return validated(label, type(predicted) if is_plain(kind) else kind)
 
 
 def _one_or_several(label: Any, kind: Any) -> Any:

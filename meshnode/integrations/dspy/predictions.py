@@ -16,15 +16,9 @@ from meshnode.core.user_types import StandIn, stand_ins
 from meshnode.errors import InvalidInput
 from meshnode.evaluation.metrics.arguments import RETURN_VALUE
 from meshnode.integrations.dspy.codec import Classes, decode, encode_for_metric, fields_of
+from meshnode.integrations.dspy.label_types import types_of
 from meshnode.integrations.dspy.originals import classes_known_to, has_objects
-from meshnode.integrations.dspy.predictor_inputs import convert_predictor_inputs
-from meshnode.integrations.dspy.program_types import (
-    ProgramTypes,
-    TypedExample,
-    predicted_fields,
-    typed_fields,
-    types_of,
-)
+from meshnode.integrations.dspy.program_types import ProgramTypes, TypedExample, predicted_fields, typed_fields
 from meshnode.integrations.dspy.typed_values import classes_in
 from meshnode.programs.tasks.observation import current_options
 from meshnode.programs.tasks.result import MetricValues, TypedPrediction
@@ -148,7 +142,6 @@ def stored_prediction(types: ProgramTypes, fields: Mapping[str, Any]) -> DspyPre
 
 def restorer(metrics: Sequence[Any]) -> Callable[[Any, Any, bytes], Any]:
     """See `ProgramAdapter.restorer`."""
-    convert_predictor_inputs()  # a judge may be given views
     return partial(_restored, classes_known_to(metrics))
 
 

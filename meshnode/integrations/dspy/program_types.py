@@ -13,23 +13,22 @@ from __future__ import annotations
 import contextlib
 import inspect
 from collections.abc import Mapping
-from functools import cached_property, partial
+from functools import cached_property
 from typing import Any
 
 import dspy
 from pydantic_core import to_jsonable_python
 
 from meshnode.core.run_warnings import warn
-from meshnode.core.text.cell_values import is_printed_collection
 from meshnode.core.text.suggestions import other_case, spelling_in
 from meshnode.integrations.dspy.codec import Classes
 from meshnode.integrations.dspy.label_types import check_labels, output_types, untyped_warnings
 from meshnode.integrations.dspy.originals import has_objects, unpack_original
 from meshnode.integrations.dspy.predictor_inputs import SETTING, CallerValues, typed_input
 from meshnode.integrations.dspy.structure import named_predictors, tools_of
-from meshnode.integrations.dspy.typed_values import converted, is_plain, is_text
+from meshnode.integrations.dspy.typed_values import converted, is_text
+from meshnode.programs.metric_labels import label_differences
 from meshnode.programs.tasks.expected_forms import expected_forms
-from meshnode.programs.tasks.metric_views import label_view
 from meshnode.programs.tasks.result import MetricValues
 from meshnode.programs.tasks.value_views import view_of
 
@@ -109,7 +108,7 @@ class TypedExample:
     def metric_values(self, returned: Any, observed: Mapping[str, Any]) -> MetricValues:
         """Pair this example with a result of the program. observed: see `as_dspy`."""
         predicted = predicted_fields(returned)
-        labels = check_labels(self._untyped, {**types_of(predicted), **self._types.outputs}, predicted)
+        labels = check_labels(self._untyped, self._types.outputs, predicted)
         inputs = {*self.columns.values(), *self._types.fields}
         untyped = untyped_warnings(self._untyped, labels.values, inputs, predicted)
         missing = {*self.columns, *self._types.outputs, *predicted} - self._given.keys()
@@ -124,6 +123,11 @@ class TypedExample:
             warnings=labels.warnings,
             typed_warnings=[*labels.typed_warnings, *untyped],
         )
+
+    def label_difference(self) -> str | None:
+        """Describe the first label to which the signatures give another form than it has, if any."""
+        typed = check_labels(self._untyped, self._types.outputs, {}).values
+        return next(iter(label_differences(self._untyped, typed).values()), None)
 
     def as_demo(self) -> tuple[dict[str, Any], bytes | None]:
         """Return the fields that differ in a demo that DSPy has saved, and an `Original` that restores them."""
@@ -149,13 +153,7 @@ class TypedExample:
         if name in types.annotated:
             return value if is_exact else typed_input(name, value, types.annotated[name], types.tools)
         typed = value if is_exact else typed_fields({name: value}, types.fields, types.tools)[name]
-        if typed is not value and isinstance(value, str) and is_printed_collection(value):
-            return label_view(value, typed, types.forms, partial(_warn_of_input, name))  # up to 0.8.0, it stayed text
         return view_of(self.plain[column], typed, types.forms)
-
-
-def _warn_of_input(name: str, use: str) -> None:
-    warn(f"the input {name!r} {use}; annotate that parameter of `forward` with its type, or with str")
 
 
 def typed_fields(fields: Mapping[str, Any], kinds: Mapping[str, Any], tools: list[Any]) -> dict[str, Any]:
@@ -171,15 +169,6 @@ def typed_fields(fields: Mapping[str, Any], kinds: Mapping[str, Any], tools: lis
 def predicted_fields(returned: Any) -> dict[str, Any]:
     """Return the fields of a program's result; none if it is a plain value."""
     return dict(returned) if isinstance(returned, dspy.Example | Mapping) else {}
-
-
-def types_of(fields: Mapping[str, Any]) -> dict[str, Any]:
-    """Return an annotation for each value that is an object, or a list of objects."""
-    kinds = {
-        name: list.__class_getitem__(type(value[0])) if type(value) is list and value else type(value)
-        for name, value in fields.items()
-    }
-    return {name: kind for name, kind in kinds.items() if not is_plain(kind)}
 
 
 def as_saved(fields: Mapping[str, Any]) -> dict[str, Any]:

@@ -50,6 +50,7 @@ from meshnode.integrations.dspy.recording import (
 )
 from meshnode.integrations.dspy.settings import read as read_settings
 from meshnode.integrations.dspy.structure import classes_of, held_models, named_predictors
+from meshnode.integrations.dspy.typed_values import is_text
 from meshnode.integrations.dspy_patches import hooks, table
 from meshnode.integrations.dspy_patches.metering import why_unmetered
 from meshnode.integrations.dspy_patches.requests import OBSERVER_SETTING, redirected
@@ -205,6 +206,15 @@ class ServedProgram:
     def as_demos(self, examples: list[bytes]) -> list[tuple[dict[str, Any], bytes | None]]:
         """Apply `TypedExample.as_demo` to packed (fields, original) pairs. Raises InvalidInput."""
         return [TypedExample(self._types, *unpack(one)).as_demo() for one in examples]
+
+    def has_typed_outputs(self) -> bool:
+        """Return whether `label_difference` may find one."""
+        kinds = self._types.outputs.values()  # a blank cell of an optional text is None
+        return any(kind == str | None or not (is_text(kind) or kind is dspy.Reasoning) for kind in kinds)
+
+    def label_difference(self, fields: Mapping[str, Any], original: bytes | None) -> str | None:
+        """See `TypedExample.label_difference`."""
+        return TypedExample(self._types, fields, original).label_difference()
 
     def with_types(self, prediction: Mapping[str, Any]) -> Mapping[str, Any]:
         """Prepare a stored prediction for a metric."""

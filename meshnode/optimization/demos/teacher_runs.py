@@ -13,6 +13,7 @@ from meshnode.evaluation.options import NO_METRIC
 from meshnode.optimization.demo_kinds import MAX_SET_BYTES, fitting
 from meshnode.optimization.demos.provenance import encode_demo
 from meshnode.optimization.demos.round_spec import BOOTSTRAP, PREDICTED, SCORED
+from meshnode.programs.metric_labels import with_labels
 
 
 def teacher_keys(metric: str | Metric, labeled: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
@@ -33,7 +34,7 @@ def teacher_score(response: Mapping[str, Any]) -> float:
 def teacher_metric(metric: str | Metric) -> Metric:
     """Return the metric of a teacher's runs. The worker has already applied a named one."""
     if isinstance(metric, str):
-        return lambda _, response: teacher_score(response)
+        return with_labels(lambda _, response: teacher_score(response), "written")  # it reads no label
 
     @wraps(metric)
     def score(example: Any, response: Any) -> Any:

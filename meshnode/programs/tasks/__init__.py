@@ -5,6 +5,5 @@ observation an evaluation's options for a task, and what the task used
 result      task results and errors
 timeouts    build and run timeouts
 tool_calls  routes tool calls to the requesting node
-value_views values that are both a typed object and its JSON; `expected_forms` finds the exceptions
-metric_views those for a metric that lacks the option `labels`
+value_views inputs that are both a typed object and its JSON; `expected_forms` finds the exceptions
 """

@@ -1,9 +1,8 @@
-"""Guesses from its bytecode for which values user code needs one form, because no view (`value_views`) serves it.
+"""Guesses from its bytecode for which inputs a `forward` needs one form, because no view (`value_views`) serves it.
 
 A view fails a test with `is`, has the hash of its string, and cannot have the length of both a list and its JSON text.
 
-This module is frozen: add no rule. It exists only so that code written for release 0.8.0 keeps working. Users say what
-they mean with the option `labels` of a metric, or with an annotation in `forward`, and then nothing here applies.
+Add no rule here. Users say what they mean with an annotation in `forward`, and then nothing here applies.
 """
 
 from __future__ import annotations
@@ -40,14 +39,12 @@ class Forms(NamedTuple):
 ANY_FORM = Forms()
 
 
-def expected_forms(function: Any, owner: Any = None) -> Forms:
-    """Return the forms that a function and the user code that it calls need. owner: its `self`."""
+def expected_forms(function: Any, owner: Any) -> Forms:
+    """Return the forms that a method and the user code that it calls need. owner: its `self`."""
     function = inspect.unwrap(getattr(function, "__func__", function))
     if not inspect.isfunction(function):
         return ANY_FORM
     forms = _of_function(function)
-    if owner is None:
-        return forms
     attributes = (inspect.getattr_static(owner, name, None) for name in names_in(function.__code__))
     return forms._replace(keys=(*forms.keys, *_key_types(attributes)))
 

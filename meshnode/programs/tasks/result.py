@@ -43,7 +43,7 @@ class TaskError(msgspec.Struct, array_like=True, frozen=True):
         kind, message, traceback = describe_exception(error)
         try:
             fault = to_fault(error)
-            code = fault.reason if fault.reason == Reason.BAD_PREDICTION else fault.code
+            code = fault.reason if fault.reason in (Reason.BAD_PREDICTION, Reason.NEEDS_LABELS) else fault.code
             code, refusal, run_id = refusal_behind(error) or (code, "", "")
             return cls(kind, message, traceback, code, refusal, run_id=run_id)
         except Exception:  # a user's exception class may raise on any attribute access

@@ -1,8 +1,8 @@
 """Values that are at once a typed object and the dict, list or string that stands for it.
 
-User code without annotations may expect either: code written for DSPy reads `order.customer`, and code written for
+A `forward` without annotations may expect either: code written for DSPy reads `order.customer`, and code written for
 JSON reads `order["customer"]`. A view is a real dict, list or string. It also passes `isinstance` for the object's
-class, has its attributes and operators, and equals both. `metric_views` has the variants for users' metrics.
+class, has its attributes and operators, and equals both. The built-in metrics compare views too.
 """
 
 from __future__ import annotations
@@ -55,13 +55,10 @@ class View:
         plain = self._plain.get(name) if isinstance(self._plain, dict) else None
         if name in self._changed or not isinstance(plain, dict | list):
             return field
-        value = self._field_view(plain, field)
+        value = view_of(plain, field)
         if type(value) in (list, dict) and (value is not field or hasattr(dict, name)):
             return _container_class(type(value))(value, self, name)  # type: ignore[arg-type]
         return value
-
-    def _field_view(self, plain: Any, typed: Any) -> Any:
-        return view_of(plain, typed)
 
     def __getattr__(self, name: str) -> Any:
         if isinstance(self._plain, dict) and name in self._plain and not hasattr(self._typed, name):
@@ -127,7 +124,7 @@ def view_of(plain: Any, typed: Any, forms: Forms = ANY_FORM) -> Any:
             return plain
         if isinstance(typed, (type(plain), list, dict, *forms.objects, *forms.keys)):
             return typed
-        return make_view(view_class(type(plain), type(typed)), plain, typed)  # type: ignore[arg-type]
+        return _make_view(plain, typed)
 
     return map_values(plain, typed, one_value)
 
@@ -145,10 +142,9 @@ def map_values(plain: Any, typed: Any, convert: Callable[[Any, Any], Any]) -> An
     return convert(plain, typed)
 
 
-def make_view(kind: type, plain: Any, typed: Any, **attributes: Any) -> Any:
-    """Create a view of a `view_class`, or of its subclass with these further attributes."""
-    view = kind(_copied(plain))
-    for name, value in {"_plain": plain, "_typed": typed, "_changed": set(), **attributes}.items():
+def _make_view(plain: Any, typed: Any) -> Any:
+    view = _view_class(type(plain), type(typed))(_copied(plain))  # type: ignore[arg-type]  # a class is hashable
+    for name, value in {"_plain": plain, "_typed": typed, "_changed": set()}.items():
         object.__setattr__(view, name, value)
     return view
 
@@ -185,7 +181,7 @@ def _unless_unchanged(original: Any, rebuilt: Any) -> Any:
 
 
 @lru_cache(maxsize=256)
-def view_class(base: type, kind: type) -> type:
+def _view_class(base: type, kind: type) -> type:
     """Return the class of the views whose plain values and objects have these types."""
     members: dict[str, Any] = {name: _delegated(function) for name, function in _CONVERSIONS.items()}
     members["__dict__"] = property(_delegated(lambda typed: typed.__dict__))  # pydantic compares these
@@ -193,6 +189,8 @@ def view_class(base: type, kind: type) -> type:
         members |= _operator_methods(name)
     if hasattr(kind, "__len__") and base is not dict:
         members |= {name: _delegated(getattr(kind, name)) for name in _ITEM_METHODS if hasattr(kind, name)}
+    if issubclass(kind, tuple | set | frozenset):  # or `in` would find any part of a cell's text
+        members["__contains__"] = _delegated(operator.contains)
     is_text = base is str and hasattr(kind, "serialize_model")  # a type of DSPy, such as Code, stands for its text
     if base is str:
         members["__hash__"] = str.__hash__ if is_text else _hash_of_text

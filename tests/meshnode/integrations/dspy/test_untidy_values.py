@@ -1,7 +1,6 @@
 """Labels that do not fit their types, lists in cells, and predictions that cannot be serialized."""
 
 import enum
-import json
 import threading
 from datetime import date
 from http import HTTPStatus
@@ -13,6 +12,7 @@ import pytest
 from meshnode.core.run_warnings import RunWarnings
 from meshnode.core.serialization import pack, unpack
 from meshnode.core.user_types import StandIn
+from meshnode.errors import InvalidInput
 from meshnode.evaluation.metrics.results import measure, resolve
 from meshnode.integrations.dspy.worker import ServedProgram
 from meshnode.programs.metric_labels import with_labels
@@ -79,21 +79,84 @@ def test_the_warning_describes_the_type_and_the_flaw(kind, label, description):
     assert f"is not a valid {description}" in scored(returning(None, kind), label, lambda *_: 0)[1]
 
 
-@pytest.mark.parametrize(("kind", "value", "label"), [(bool, True, "True"), (int, 3, "3")])
-def test_a_test_with_is_warns_whatever_the_score(kind, value, label):
-    score, warning = scored(returning(value, kind), label, lambda gold, found: 1 + (gold.answer is found.answer))
-    assert score == 1
-    assert "'answer' is a view, which fails any test with `is`" in warning
+@pytest.mark.parametrize(
+    ("kind", "value", "label", "forms"),
+    [
+        (bool, False, "False", "'False' as written and False as typed"),
+        (bool, True, 1, "1 as written and True as typed"),
+        (int, 3, "3", "'3' as written and 3 as typed"),
+        (int | None, 1, "", "'' as written and None as typed"),
+        (str | None, "a", "", "'' as written and None as typed"),
+        (list[str], ["a"], "['a']", "as written and ['a'] as typed"),
+        (list[int], [1], ["1"], "['1'] as written and [1] as typed"),
+        (dict[str, bool], {}, {"a": "no"}, "{'a': 'no'} as written and {'a': False} as typed"),
+        (set[str], {"a"}, ["a"], "['a'] as written and {'a'} as typed"),
+        (Size, Size.LARGE, "l", "'l' as written and <Size.LARGE: 'l'> as typed"),
+        (dspy.Code, None, "a = 1\nb = 2", "as written and Code("),
+    ],
+)
+def test_a_label_with_two_forms_needs_the_option(kind, value, label, forms):
+    program = returning(value, kind)
+    for metric in (same, ["exact", same]):
+        with pytest.raises(InvalidInput, match=r'^[^\n]+; pass labels="typed" [^\n]+ labels="written"$') as refused:
+            scored(program, label, metric)
+        assert forms in str(refused.value)
+    assert program.has_typed_outputs()
+    assert forms in program.label_difference({"answer": label}, None)
 
 
-def test_a_list_that_is_split_as_text_warns_even_if_no_prediction_is_right():
-    def recall(gold, found):
-        labels = gold.answer.split(",") if isinstance(gold.answer, str) else gold.answer
-        return len(set(labels) & set(found.answer)) / len(labels)
+@pytest.mark.parametrize(
+    ("kind", "label"),
+    [
+        (str, "False"),
+        (Literal["1", "2"], "1"),
+        (dspy.Reasoning, "because"),
+        (bool, False),
+        (float, 2),
+        (int, 2.0),
+        (int | None, None),
+        (list[str], ["a"]),
+        (dict[str, list[float]], {"a": [1, 1.5]}),
+        (Size, Size.LARGE),
+    ],
+)
+def test_a_label_with_one_form_reaches_the_metric_unchanged(kind, label):
+    def is_unchanged(gold, found):
+        return (type(gold), type(found)) == (dspy.Example, dspy.Prediction) and gold.answer is label
 
-    score, warning = scored(returning(["a"], list[str]), "['a', 'b']", recall)
-    assert score == 0  # as in plain DSPy on the same row
-    assert "'answer' is used as a string, although it holds a list" in warning
+    program = returning(label, kind)
+    assert scored(program, label, is_unchanged) == (1, "")
+    assert program.label_difference({"answer": label}, None) is None
+
+
+def ignores_errors(gold, _):
+    try:
+        return gold.vip.real
+    except AttributeError:
+        return 0
+
+
+@pytest.mark.parametrize("column", ["vip", "VIP"])
+@pytest.mark.parametrize(
+    "metric",
+    [
+        lambda gold, _: bool(gold.vip),
+        lambda gold, _: gold.get("vip").real,
+        lambda gold, _: all(gold.inputs().values()),
+        lambda gold, _: all(gold.toDict().values()),
+        ignores_errors,
+    ],
+)
+def test_an_input_with_two_forms_needs_the_option_only_if_the_metric_reads_it(metric, column):
+    class Program(dspy.Module):
+        def forward(self, vip: bool):
+            return dspy.Prediction(answer=str(vip))
+
+    row = {column: "no", "answer": "False"}
+    prediction = ServedProgram(Program(), [])(row)
+    assert measure(resolve(same), row, prediction)[0] == 1
+    with pytest.raises(InvalidInput, match="'no' as written and False as typed"):
+        measure(resolve(metric), row, prediction)
 
 
 @pytest.mark.parametrize(
@@ -111,7 +174,7 @@ def test_a_list_that_is_split_as_text_warns_even_if_no_prediction_is_right():
     ],
 )
 def test_a_cell_that_pandas_wrote_is_read(kind, value, label):
-    for metric in ("exact", same, with_labels(same, "typed")):
+    for metric in ("exact", with_labels(same, "typed")):
         assert scored(returning(value, kind), label, metric) == (1, "")
 
 
@@ -133,13 +196,8 @@ def test_a_built_in_metric_takes_numbers_and_several_answers_without_a_warning(k
 
 
 @pytest.mark.parametrize("kind", [int | None, str | None])
-def test_a_blank_cell_is_none_if_typed_and_otherwise_warns(kind):
+def test_a_blank_cell_is_none_if_typed(kind):
     assert scored(returning(None, kind), "", with_labels(same, "typed")) == (1, "")
-    assert "has a blank cell" in scored(returning(1, kind), "", lambda gold, _: gold.answer is None)[1]
-
-
-def test_a_label_that_the_metric_does_not_read_gets_no_warning():
-    assert scored(returning([1], list[int]), "[1]", lambda _, found: json.loads("[1]") == found.answer) == (1, "")
 
 
 @pytest.mark.parametrize("labels", [None, "typed", "written"])
@@ -181,29 +239,18 @@ def test_a_column_that_spells_a_predicted_object_warns(value, row, warns):
     assert ("leaves 'gold' as written" in " ".join(warnings)) == warns
 
 
+@pytest.mark.parametrize("column", ["Answer", "answer"])
 @pytest.mark.parametrize(
-    ("metric", "warns"),
+    "metric",
     [
-        (lambda gold, found: "answer" not in gold or same(gold, found), True),
-        (lambda gold, found: all(found[name] == label for name, label in gold.items() if name in found), True),
-        (lambda gold, found: gold["answer" if "answer" in gold else "Answer"] == found.answer, False),
-        (lambda gold, found: gold.Answer == found.Answer, False),
-        (same, False),
-        ("exact", False),
+        lambda gold, found: "answer" not in gold or same(gold, found),
+        lambda gold, found: "Answer" not in gold or gold.Answer == found.answer,
+        lambda gold, found: all(found[name] == label for name, label in gold.items() if name in found),
     ],
 )
-def test_a_metric_that_skips_a_column_in_another_letter_case_warns(metric, warns):
-    row = {"Answer": "a"}
-    with RunWarnings().as_current() as warnings:
-        measure(resolve(metric), row, returning("b", str)(row))
-    assert ("letter case" in " ".join(warnings)) == warns
-
-
-def test_a_metric_that_skips_a_column_which_a_selection_has_renamed_warns():
-    row = {"answer": "a"}
-    with RunWarnings().as_current() as warnings:
-        measure(resolve(lambda gold, _: "Answer" not in gold), row, returning("b", str)(row))
-    assert "letter case" in " ".join(warnings)
+def test_a_metric_never_skips_a_column_in_another_letter_case(metric, column):
+    row = {column: "a"}
+    assert [measure(resolve(metric), row, returning(value, str)(row))[0] for value in "ab"] == [1, 0]
 
 
 def test_a_stored_model_that_no_output_names_warns():
@@ -218,22 +265,31 @@ def test_several_answers_in_a_cell_get_advice():
 
 
 @pytest.mark.parametrize("kinds", [(), (str,), (str, bool), (bool, int)])
-def test_a_type_that_the_signatures_leave_open_is_not_guessed(kinds):
-    score, warning = scored(returning(True, *kinds), "1", with_labels(same, "typed"))
-    assert score == 0
-    assert "'answer' stays text" in warning
+@pytest.mark.parametrize(("value", "label"), [(True, "1"), (3, "3"), (1.5, "1.5"), (["a"], "['a']"), (Size.LARGE, "l")])
+def test_a_type_that_the_signatures_leave_open_is_that_of_the_prediction(value, label, kinds):
+    program = returning(value, *kinds)
+    assert scored(program, label, with_labels(same, "typed")) == (1, "")
+    assert scored(program, label, with_labels(same, "written")) == (0, "")
+    with pytest.raises(InvalidInput, match="as written and"):
+        scored(program, label)
 
 
-@pytest.mark.parametrize("read", [list, lambda cell: cell.strip("[']").split("', '")])
-def test_forward_reads_a_list_that_pandas_wrote_as_a_list_or_as_text(read):
+def test_a_label_that_does_not_fit_the_prediction_stays_text():
+    assert scored(returning(True, str), "maybe") == (0, "")
+    assert "'answer' stays text" in scored(returning(True, str), "maybe", with_labels(same, "typed"))[1]
+
+
+@pytest.mark.parametrize("kind", ["list[str]", "set[str]", "tuple[str, ...]"])
+@pytest.mark.parametrize("cell", ["['party', 'bus']", '["party", "bus"]'])
+def test_forward_reads_the_items_of_a_cell(cell, kind):
     class Program(dspy.Module):
         def __init__(self):
-            self.step = dspy.Predict("tags: list[str] -> answer")
+            self.step = dspy.Predict(f"tags: {kind} -> answer")
 
         def forward(self, tags):
-            return {"answer": read(tags)}
+            return {"answer": sorted(tags), "has": ["art" in tags, "bus" in tags]}
 
-    assert ServedProgram(Program(), [])({"tags": "['a', 'b']"}) == {"answer": ["a", "b"]}
+    assert ServedProgram(Program(), [])({"tags": cell}) == {"answer": ["bus", "party"], "has": [False, True]}
 
 
 def test_an_object_reaches_the_metric_and_is_stored_as_a_placeholder():

@@ -303,7 +303,7 @@ def model():
 
 app = meshnode.App()
 app.lm(model)
-app.metric("as_in_dspy")(as_in_dspy)
+app.metric("as_in_dspy", labels="typed")(as_in_dspy)
 app.program("may_cheat")(lambda: MayCheat("question -> answer"))
 app.program("downloads")(lambda: Downloads(signature_of("image")))
 app.program("downloads_for_bedrock")(lambda: DownloadsForBedrock(signature_of("image")))

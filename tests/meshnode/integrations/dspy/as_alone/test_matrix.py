@@ -65,7 +65,10 @@ def test_an_evaluation(name, source, mesh, cluster, vendor, tmp_path):
     else:
         data = file_of(name, tmp_path) if source.startswith("file") else examples(name)
         data = [dict(one) for one in data] if source == "objects" else data
-        result = mesh.evaluate(name, data, metric=as_in_dspy if source.endswith("function") else METRIC).to_json()
+        options = {"metric": as_in_dspy if source.endswith("function") else METRIC}
+        if source == "file and function":
+            options["labels"] = "typed"
+        result = mesh.evaluate(name, data, **options).to_json()
     assert not result["failed"], result["results"][0]
     assert result["score"] == score == 50
     assert set(requests(vendor)) == set(sent)

@@ -1,4 +1,4 @@
-"""Values that cannot work are refused, and user code that expects JSON works beside code that expects objects."""
+"""Values that cannot work are refused, and a metric gets its labels in the form that it has chosen."""
 
 import asyncio
 import copy
@@ -17,6 +17,7 @@ from meshnode.core.text.media import with_media_named
 from meshnode.errors import InvalidInput, RemoteError
 from meshnode.evaluation.metrics.results import measure, resolve
 from meshnode.integrations.dspy.worker import ServedProgram
+from meshnode.programs.metric_labels import with_labels
 from tests.meshnode.integrations.dspy.as_alone import shapes
 from tests.meshnode.integrations.dspy.as_alone.comparison import METRIC, file_of, requests, send, unchanged
 from tests.meshnode.integrations.dspy.as_alone.shapes import Color, Line, Order, build, examples, rows
@@ -32,20 +33,18 @@ def weight_of(color):
 
 
 FOR_JSON = [
-    ("model", lambda gold, found: found["result"]["customer"] == gold.result["customer"] == "c0"),
-    ("model", lambda gold, found: found.result.get("items")[0]["sku"] == gold.result.items[0]["sku"]),
-    ("model", lambda gold, found: isinstance(found.result, dict) and "due" in found.result and len(gold.result) == 4),
-    ("model", lambda gold, found: json.loads(json.dumps(gold))["result"] == shapes.order(0) == gold.result),
-    ("model", lambda gold, found: Order(**gold.result) == Order.model_validate(found.result)),
-    ("model", lambda gold, found: [name for name, _ in found.result.items()] == list(found.result)),
-    ("models", lambda gold, found: found.result == [{"sku": "s0", "count": 1}, {"sku": "ink", "count": 2}]),
+    ("model", lambda gold, found: found["result"].customer == gold.result["customer"] == "c0"),
+    ("model", lambda gold, found: found.result.items[0].sku == gold.result["items"][0]["sku"]),
+    ("model", lambda gold, _: json.loads(json.dumps(gold.toDict()))["result"] == shapes.order(0) == gold.result),
+    ("model", lambda gold, found: Order(**gold.result) == found.result),
+    ("models", lambda gold, found: [Line(**one) for one in gold.result] == found.result),
     ("enum", lambda gold, found: found.result.value == gold.result == gold.result.lower()),
     ("enum", lambda gold, found: {gold.result} == {found.result.value} and gold.result in {"r", "g"}),
     ("enum", lambda gold, found: Color(gold.result) == found.result),
     ("date", lambda gold, found: found.result.isoformat() == gold.result and gold.result[:4] == "2025"),
     ("date", lambda gold, found: datetime.date.fromisoformat(gold.result.replace("-", "")) == found.result),
-    ("code", lambda gold, found: re.match("print", found.result) and f"{found.result}" in {gold.result}),
-    ("reasoning", lambda gold, found: "of 0" in found.result and " ".join([found.result]) == gold.result),
+    ("code", lambda gold, found: bool(re.match("print", gold.result)) and found.result.code in {gold.result}),
+    ("reasoning", lambda gold, found: "of 0" in found.result and " ".join([gold.result]) == found.result),
 ]
 FOR_OBJECTS = [
     ("model", lambda gold, found: found.result.items.pop() and not found.result.items),
@@ -70,9 +69,12 @@ def scored(name, metric, n=0):
     return measure(resolve(metric), row, ServedProgram(build(name), [])(row))[0]
 
 
-@pytest.mark.parametrize(("name", "metric"), FOR_JSON + FOR_OBJECTS)
-def test_a_metric_gets_the_form_that_it_expects(name, metric, vendor):
-    assert scored(name, metric) == 1
+@pytest.mark.parametrize(
+    ("labels", "name", "metric"),
+    [*(("written", *one) for one in FOR_JSON), *(("typed", *one) for one in FOR_OBJECTS)],
+)
+def test_a_metric_gets_the_form_that_it_has_chosen(labels, name, metric, vendor):
+    assert scored(name, with_labels(metric, labels)) == 1
 
 
 @pytest.mark.parametrize("name", ["model", "models", "enum", "date", "datetime", "code", "java", "returns_text"])
@@ -84,17 +86,15 @@ def test_a_built_in_metric_compares_typed_values(name, vendor):
 @pytest.mark.parametrize(
     ("name", "metric"),
     [
-        ("flag", lambda gold, found: gold.result == found.result and gold.result == "false"),
-        ("flag", lambda gold, found: gold.result is False),
-        ("number", lambda gold, found: gold.result * 2 == 4 == len(range(gold.result)) + int(gold.result.strip())),
-        ("number", lambda gold, found: str(found.result) == gold.result == found.result),
+        ("flag", with_labels(lambda gold, found: gold.result is found.result is False, "typed")),
+        ("flag", with_labels(lambda gold, _: gold.result == "false", "written")),
+        ("number", with_labels(lambda gold, _: gold.result * 2 == 4, "typed")),
+        ("number", with_labels(lambda gold, found: str(found.result) == gold.result, "written")),
         ("number", "number@result"),
-        ("numbers", lambda gold, found: gold.result == found.result and gold.result[0] == 2),
-        ("numbers", lambda gold, found: json.loads(gold.result) == found.result),
-        (
-            "model",
-            lambda gold, found: gold.result == found.result and json.loads(f"{gold.result}")["color"] == "g",
-        ),
+        ("numbers", with_labels(lambda gold, found: gold.result == found.result and gold.result[0] == 2, "typed")),
+        ("numbers", with_labels(lambda gold, found: json.loads(gold.result) == found.result, "written")),
+        ("model", with_labels(lambda gold, found: gold.result == found.result, "typed")),
+        ("model", with_labels(lambda gold, _: json.loads(gold.result)["color"] == "g", "written")),
     ],
 )
 def test_a_metric_reads_a_csv_cell_as_its_type_or_as_text(name, metric, vendor):
@@ -102,12 +102,12 @@ def test_a_metric_reads_a_csv_cell_as_its_type_or_as_text(name, metric, vendor):
     assert measure(resolve(metric), row, ServedProgram(build(name), [])(row))[0] == 1
 
 
-def test_a_doubtful_key_and_an_invalid_label_get_a_warning(mesh, vendor):
+def test_an_invalid_label_gets_a_warning(mesh, vendor):
     data = [rows("enum")[0], rows("enum")[2] | {"result": "Red"}]
-    result = mesh.evaluate("enum", data, metric=lambda gold, found: {Color.RED: 1}.get(gold.result, 0))
-    label, key = sorted(result.warnings)
-    assert "'result' is used as a key" in key
-    assert "'result' is not a valid Color" in label
+    result = mesh.evaluate("enum", data, metric=lambda gold, _: weight_of(gold.result), labels="typed")
+    assert result.score == 50
+    [warning] = result.warnings
+    assert "'result' is not a valid Color" in warning
 
 
 @pytest.mark.parametrize("call", [lambda tool: tool(), lambda tool: asyncio.run(tool.acall())], ids=["sync", "async"])
@@ -149,7 +149,7 @@ def test_a_judge_is_shown_what_it_is_shown_alone(vendor):
     example = examples("model")[0]
     judge(example, build("model")(**example.inputs()))
     sent = requests(vendor)
-    scored("model", judge)
+    scored("model", with_labels(judge, "typed"))
     assert requests(vendor) == sent
 
 
@@ -196,9 +196,13 @@ def test_stored_predictions_get_their_types_again(name, mesh, vendor):
     again = run.rescore(METRIC, mesh=mesh)
     assert (again.score, again.failed) == (50, 0)
     if name == "model":
-        assert (
-            run.rescore(lambda gold, found: isinstance(found.result, Order) and gold.result == found.result).score == 50
-        )
+
+        def same(gold, found):
+            return isinstance(found.result, Order) and gold.result == found.result
+
+        assert run.rescore(same, labels="typed").score == 50
+        with pytest.raises(InvalidInput, match='pass labels="typed"'):
+            run.rescore(same)
 
 
 @pytest.mark.parametrize("name", ["image", "renamed", "images", "audio", "file", "history", "tools"])

@@ -51,14 +51,20 @@ def test_rescoring(mesh, tmp_path):
         assert run.rescore("is_typed", mesh=mesh).score == 100
         assert run.rescore(is_typed, mesh=mesh, labels="typed").score == 100
         assert run.rescore(is_written, labels="written").score == 100
-        assert "mesh= for `rescore`" in str(run.rescore(is_typed, labels="typed").warnings)
-        assert "as text, unlike their predictions" in str(run.rescore(STYLES["equal_numbers"]).warnings)
+        for labels in ("typed", None):
+            with pytest.raises(
+                InvalidInput, match='as written, and its prediction is .*; pass mesh= and labels="typed"'
+            ):
+                run.rescore(is_typed, labels=labels)
+        for metric in ("equal", is_typed):
+            with pytest.raises(InvalidInput, match=r"'size' is 'l' as written and .* as typed"):
+                run.rescore(metric, mesh=mesh)
 
 
 def test_rescoring_warns_of_the_objects_that_examples_have_lost(mesh, tmp_path):
     with mesh.load_run(mesh.evaluate("read", data_of("examples", tmp_path)[0], keep=True).run) as run:
         assert "'part' is stored as plain values" in " ".join(run.rescore("equal.written", mesh=mesh).warnings)
-        assert "a placeholder for a stored Size" in " ".join(run.rescore(STYLES["equal"]).warnings)
+        assert "a placeholder for a stored Size" in " ".join(run.rescore(STYLES["equal"], labels="written").warnings)
 
 
 def test_a_declared_function_keeps_its_option_when_it_is_passed(mesh, tmp_path):
@@ -86,9 +92,10 @@ def test_a_selection_gives_the_metric_a_column_in_its_own_letter_case(labels, me
 def test_a_run_resumes_only_with_the_same_option(mesh):
     run = mesh.evaluate("read", ROWS, metric=is_typed, labels="typed", keep=True).run
     assert mesh.evaluate("read", ROWS, metric=is_typed, labels="typed", run=run).resumed == len(ROWS)
-    for labels in ("written", None):
-        with pytest.raises(InvalidInput, match="has labels 'typed'"):
-            mesh.evaluate("read", ROWS, metric=is_typed, labels=labels, run=run)
+    with pytest.raises(InvalidInput, match="has labels 'typed'"):
+        mesh.evaluate("read", ROWS, metric=is_typed, labels="written", run=run)
+    with pytest.raises(InvalidInput, match='pass labels="typed"'):
+        mesh.evaluate("read", ROWS, metric=is_typed, run=run)
 
 
 def test_a_misused_option_is_refused(mesh):

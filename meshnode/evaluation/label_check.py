@@ -1,0 +1,142 @@
+"""Refuses a run before it starts, if a metric lacks the option `labels` and a label has another typed form.
+
+Only a worker knows the types, so it gets the examples. Where none responds, each row is still checked as it runs.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from typing import Any
+
+from meshnode.core.serialization import pack, unpack
+from meshnode.core.spill_buffer import SpillBuffer
+from meshnode.errors import InvalidInput, MeshError, Overloaded
+from meshnode.evaluation.dataset import (
+    Examples,
+    as_mapping,
+    batches,
+    can_be_read_again,
+    packed_pair,
+    packed_with_original,
+    serializable,
+)
+from meshnode.evaluation.metrics import is_built_in
+from meshnode.evaluation.metrics.arguments import is_users
+from meshnode.evaluation.metrics.results import Metrics, as_list
+from meshnode.evaluation.options import NO_METRIC
+from meshnode.evaluation.request import EvaluationRequest, RunRequest
+from meshnode.evaluation.scheduler.eligible_nodes import can_run
+from meshnode.evaluation.scheduler.messages import RunTask
+from meshnode.mesh import Mesh
+from meshnode.programs.adapters import default_adapter
+from meshnode.programs.metric_labels import labels_error, labels_of
+from meshnode.programs.state_validation import split_model
+from meshnode.programs.tasks.observation import LABEL_DIFFERENCE, WITHOUT_LABELS, TaskOptions
+from meshnode.recovery import Reason
+
+BATCH_BYTES = 1 << 20
+TIMEOUT_S = 20.0  # of each request; the first one includes building the program, which the run then reuses
+MIN_RETRY_S = 0.05
+
+
+async def check_labels(
+    mesh: Mesh, program: str, examples: Examples, metric: Metrics, request: RunRequest, state: bytes | None = None
+) -> Examples:
+    """Return the examples to run: a copy, if the check has used them up. Raises InvalidInput."""
+    check = _LabelCheck(mesh, program, metric, split_model(state)[0])
+    if not await check.find_node(request):
+        return examples
+    limit = request.limit if isinstance(request, EvaluationRequest) else None
+    has_predictions = isinstance(request, EvaluationRequest) and request.predictions
+    copies = None if can_be_read_again(examples) else SpillBuffer[Any](_pack_copy, unpack)
+    packed: list[bytes] = []
+    size_bytes = 0
+    index = 0
+    async for batch in batches(examples, limit):
+        for example in batch:
+            fields = as_mapping(example, index)
+            if has_predictions:
+                fields = unpack(packed_pair(fields, index)[0])
+            packed.append(packed_with_original(fields, index))
+            size_bytes += len(packed[-1])
+            index += 1
+            if copies is not None:
+                copies.append(example)
+            if size_bytes >= BATCH_BYTES:
+                await check.require_one_form(packed)
+                packed = []
+                size_bytes = 0
+    await check.require_one_form(packed)
+    return examples if copies is None else _drained(copies)
+
+
+class _LabelCheck:
+    """The requests to one node's worker."""
+
+    def __init__(self, mesh: Mesh, program: str, metric: Metrics, state: bytes | None) -> None:
+        self._mesh = mesh
+        self._program = program
+        self._state = state
+        metrics = as_list(metric)
+        self._names = [one for one in metrics if isinstance(one, str) and one != NO_METRIC]
+        options = {labels_of(one) for one in metrics if callable(one) and is_users(one)}
+        self._has_function = None in options  # one that lacks the option
+        self._needs_import = "typed" in options and default_adapter() is None
+        self._node_id = ""
+        self._app_name: str | None = None
+
+    async def find_node(self, request: RunRequest) -> bool:
+        """Return whether the examples need checking, as a node of any release and app version reports."""
+        if not (self._has_function or self._needs_import) and all(map(is_built_in, self._names)):
+            return False  # an app's metric with the name of a built-in one is checked by row
+        members = [one for one in self._mesh.members() if can_run(one, self._program, request.tags)]
+        if request.distributed is False or not members:
+            members = [self._mesh.me]
+        members.sort(key=lambda one: (one.state == "alive", one.slots - one.busy))
+        node_ids = {(one.protocol_level, one.app): one.node_id for one in members}.values()
+        responses = await asyncio.gather(*(self._request(node_id, []) for node_id in node_ids))
+        for node_id, response in zip(node_ids, responses, strict=True):
+            if WITHOUT_LABELS not in response:  # the outputs are text, or the node is of release 0.9.0
+                continue
+            self._node_id = node_id
+            if self._has_function or self._needs_import:
+                return True
+            self._app_name = next((name for name in self._names if name in response[WITHOUT_LABELS]), None)
+            if self._app_name is not None:
+                return True
+        return False
+
+    async def require_one_form(self, examples: Sequence[bytes]) -> None:
+        """Raise InvalidInput if a label of these packed examples has another typed form."""
+        difference = (await self._request(self._node_id, examples)).get(LABEL_DIFFERENCE)
+        if difference and self._needs_import:
+            message = f'{difference}, and labels="typed" needs DSPy in this process; add `import dspy` to the script'
+            raise InvalidInput(message, reason=Reason.NEEDS_LABELS)
+        if difference:
+            raise labels_error(difference, self._app_name)
+
+    async def _request(self, node_id: str, examples: Sequence[bytes]) -> Mapping[str, Any]:
+        inputs = pack({LABEL_DIFFERENCE: list(examples)})
+        options = TaskOptions(finds_budget_gaps=True)
+        task = RunTask(self._program, inputs, state=self._state, timeout_s=TIMEOUT_S, options=options)
+        with suppress(MeshError, TimeoutError):  # the run itself reports a program that cannot start
+            async with asyncio.timeout(TIMEOUT_S):
+                while True:
+                    try:
+                        reply = await self._mesh.request(node_id, task, timeout_s=TIMEOUT_S)
+                    except Overloaded as error:
+                        await asyncio.sleep(max(error.retry_after_s, MIN_RETRY_S))
+                    else:
+                        return {} if reply.error is not None else dict(unpack(reply.prediction))
+        return {}
+
+
+def _pack_copy(example: Any) -> bytes:
+    return pack(serializable(as_mapping(example, 0)))
+
+
+def _drained(copies: SpillBuffer[Any]) -> Iterator[Any]:
+    while copies:
+        yield copies.take()
