@@ -13,6 +13,7 @@ from meshnode.optimization.demos import Selection
 from meshnode.optimization.demos.request import DetachedSelectOptions
 from meshnode.optimization.options import DetachedOptimizeOptions
 from meshnode.optimization.results import BestState, OptimizationResult
+from meshnode.programs.metric_labels import Labels
 from meshnode.state.blocking_api import Runner
 
 
@@ -90,9 +91,13 @@ class BlockingRunHandle:
         retry_failed: bool = False,
         budget: float | None = None,
         prices: Mapping[str, tuple[float, float]] | None = None,
+        labels: Labels | None = None,
     ) -> None:
-        """Continue a paused or failed run, optionally with a new total budget in dollars, or a job's prices."""
-        self._run(self._handle.resume(budget_usd=budget_usd, retry_failed=retry_failed, budget=budget, prices=prices))
+        """Continue a paused or failed run; see `RunHandle.resume`."""
+        resuming = self._handle.resume(
+            budget_usd=budget_usd, retry_failed=retry_failed, budget=budget, prices=prices, labels=labels
+        )
+        self._run(resuming)
 
     def delete(self) -> None:
         """Delete all copies of a run that is not active."""

@@ -309,3 +309,19 @@ class CopyWriter:
             self.is_lost |= isinstance(error, InvalidInput)
             self._failure = f"cannot confirm the ownership of run {self._run_id}: {error}"
             raise StorageError(self._failure) from None
+
+
+async def write_to_inactive(mesh: Mesh, record: RunRecord, delta: Delta) -> None:
+    """Write to the copies of a paused or failed run. Raises MeshError if no copy takes it.
+
+    That needs no owner: each copy gets the fence that it has already. A copy that is down misses the write.
+    """
+    errors = []
+    for at, copy in enumerate(record.copies):
+        fence = fence_of(record.epoch, record.sequence if at else 0)
+        try:
+            await mesh.request(copy.node, WriteCopy(record.run_id, copy.store, fence, delta), timeout_s=WRITE_S)
+        except MeshError as error:
+            errors.append(error)
+    if len(errors) == len(record.copies):
+        raise errors[0]

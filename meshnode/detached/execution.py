@@ -27,6 +27,7 @@ from meshnode.evaluation.results import EvaluationResult
 from meshnode.mesh import Mesh
 from meshnode.optimization.demos import Demos
 from meshnode.optimization.results import OptimizationResult
+from meshnode.programs.metric_labels import is_labels_error
 from meshnode.programs.tasks.run_code import CODE, RunCode
 from meshnode.programs.tasks.run_context import run_context
 from meshnode.state.variables import Variables
@@ -102,7 +103,13 @@ async def execute(
     is_budget_unchecked = record.budget is not None and BUDGET_CHECKED not in settings
     run_user.set(user_in(record.spec.by))  # for this task only
     with closing(runs), run_context(code=code, is_budget_unchecked=is_budget_unchecked):
-        result = await resume(Resumption(record, options, examples, runs, live, can_run_here))
+        try:
+            result = await resume(Resumption(record, options, examples, runs, live, can_run_here))
+        except InvalidInput as error:
+            if code is None or not is_labels_error(error):
+                raise
+            remedy = f"this run keeps its code, so use `meshnode runs resume {run_id} --labels typed` or `written`"
+            raise InvalidInput(f"{error}; {remedy}", reason=error.reason) from None
     await writer.write(Delta(parts=[Part(inputs.RESULT, to_json(msgspec.to_builtins(result)))]))
 
 

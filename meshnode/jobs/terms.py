@@ -13,13 +13,12 @@ from msgspec.structs import replace
 from consensus.machines.runs import RunRecord
 from meshnode.core.task_context import UNKNOWN_USER
 from meshnode.detached.chunks import Read, read_part
-from meshnode.detached.copy_writer import WRITE_S
+from meshnode.detached.copy_writer import write_to_inactive
 from meshnode.detached.local_store import LocalStore
-from meshnode.detached.messages import WriteCopy
-from meshnode.errors import InvalidInput, MeshError
+from meshnode.errors import InvalidInput
 from meshnode.mesh import Mesh
 from meshnode.models.request_types import Call, with_changes
-from meshnode.storage.copies import Delta, Part, fence_of
+from meshnode.storage.copies import Delta, Part
 from meshnode.storage.runs import user_in
 
 PRICES_PART = 150  # see `parts`
@@ -72,20 +71,8 @@ def prices_part(prices: Prices) -> Part:
 
 
 async def write_prices(mesh: Mesh, record: RunRecord, prices: Prices) -> None:
-    """Replace the prices in the copies of a job that is not active. Raises MeshError if no copy takes them.
-
-    No attempt writes this part, so it needs no owner. Each copy gets the fence that it has already. If one that was
-    down takes over, the job only pauses again.
-    """
-    delta, errors = Delta(parts=[prices_part(prices)]), []
-    for at, copy in enumerate(record.copies):
-        fence = fence_of(record.epoch, record.sequence if at else 0)
-        try:
-            await mesh.request(copy.node, WriteCopy(record.run_id, copy.store, fence, delta), timeout_s=WRITE_S)
-        except MeshError as error:
-            errors.append(error)
-    if len(errors) == len(record.copies):
-        raise errors[0]
+    """Replace the prices of a job; see `write_to_inactive`. If a copy lacks them, the job only pauses again."""
+    await write_to_inactive(mesh, record, Delta(parts=[prices_part(prices)]))
 
 
 async def stored_terms(store: LocalStore, run_id: str) -> JobTerms:

@@ -16,7 +16,7 @@ from meshnode.errors import InvalidInput
 from meshnode.programs import script_state
 from meshnode.programs.app import App
 from meshnode.programs.isolation.random_generators import copied_generators, has_drawn
-from meshnode.programs.metric_labels import labels_error
+from meshnode.programs.metric_labels import labels_error, labels_of
 from meshnode.programs.tasks.inputs import case_tolerant
 from meshnode.programs.tasks.observation import (
     AS_DEMOS,
@@ -59,7 +59,8 @@ def _inspect(app: App, programs: Programs, task: Task, inputs: Mapping[str, Any]
         if not _has_typed_outputs(served):
             return {}
         differences = (served.label_difference(*unpack(one)) for one in inputs[LABEL_DIFFERENCE])
-        return {LABEL_DIFFERENCE: next(filter(None, differences), None), WITHOUT_LABELS: _without_labels(app.metrics)}
+        names = _without_labels(app.metrics, task)
+        return {LABEL_DIFFERENCE: next(filter(None, differences), None), WITHOUT_LABELS: names}
     return programs.describe(task.program, task.state, "with_reflection_prompt" in inputs)
 
 
@@ -67,10 +68,13 @@ def _has_typed_outputs(served: Any) -> bool:
     return hasattr(served, "has_typed_outputs") and bool(served.has_typed_outputs())
 
 
-def _without_labels(metrics: Mapping[str, Any]) -> list[str]:
-    from meshnode.evaluation.metrics.arguments import lacks_labels
+def _without_labels(metrics: Mapping[str, Any], task: Task) -> list[str]:
+    """Return the names of the user's metrics that lack the option `labels`."""
+    from meshnode.evaluation.metrics.arguments import is_users
 
-    return [name for name, metric in metrics.items() if lacks_labels(metric)]
+    if task.options is not None and task.options.labels is not None:
+        return []
+    return [name for name, metric in metrics.items() if is_users(metric) and labels_of(metric) is None]
 
 
 def build_program(app: App, programs: Programs, task: Task) -> Program:
@@ -109,7 +113,7 @@ def prepare(app: App, task: Task, program: Program) -> tuple[Any, Metric | None,
     # Unpack again, because the program may mutate its inputs.
     example = unpack(task.example if task.example is not None else task.inputs)
     served: Any = program.function
-    if _has_typed_outputs(served) and (names := _without_labels(functions)):
+    if _has_typed_outputs(served) and (names := _without_labels(functions, task)):
         difference = served.label_difference(example, options.original if options else None)
         if difference is not None:
             raise labels_error(difference, names[0])

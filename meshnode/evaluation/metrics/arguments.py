@@ -18,6 +18,7 @@ from meshnode.evaluation.metrics.fields import ExampleFields, Fields, as_fields
 from meshnode.programs.metric_labels import Labels, label_differences, labels_error, labels_of
 from meshnode.programs.tasks.expected_forms import Forms
 from meshnode.programs.tasks.inputs import CaseTolerantDict
+from meshnode.programs.tasks.observation import current_options
 from meshnode.programs.tasks.result import MetricValues, TypedPrediction
 from meshnode.programs.tasks.value_views import map_values, view_of
 
@@ -38,18 +39,13 @@ def is_users(metric: Any) -> bool:
     return getattr(metric, "__module__", "") != __package__
 
 
-def lacks_labels(metric: Any) -> bool:
-    """Return whether a metric is the user's, and has no option `labels`."""
-    return is_users(metric) and labels_of(metric) is None
-
-
 @contextlib.contextmanager
 def metric_arguments(metric: Any, example: Any, prediction: Any, app_name: str | None) -> Iterator[tuple[Any, Any]]:
     """Yield the example and the prediction for a call of a metric. The caller's own `dspy.Example` stays as it is.
 
     app_name: the metric's name, if an app declares it. Raises `labels_error`, before or after the call.
     """
-    labels = labels_of(metric)
+    labels = labels_of(metric) or current_options().labels
     values = prediction.objects(example) if isinstance(prediction, TypedPrediction) else None
     if labels == "typed" and (values is None or values.labels is None):
         warn(_NO_TYPES)

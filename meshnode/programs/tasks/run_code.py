@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import msgspec
 
+from meshnode.programs.metric_labels import Labels
+
 CODE = "code"  # the run setting that stores it
 OWN_FILES = "own"  # in place of a digest: the app that a host was started with
 
@@ -18,6 +20,8 @@ class RunCode(msgspec.Struct, frozen=True, omit_defaults=True):
     accept pushes and offered the program.
 
     For a job: epoch: that of its attempt. argv: the script's. snapshots: packed; see `meshnode.programs.script_state`.
+
+    labels: the option of its metrics that have none, given on resuming because the code cannot be edited.
     """
 
     app: str = ""
@@ -29,6 +33,7 @@ class RunCode(msgspec.Struct, frozen=True, omit_defaults=True):
     epoch: int = 0
     argv: tuple[str, ...] = ()
     snapshots: bytes = b""
+    labels: Labels | None = None
 
     @property
     def is_shipped(self) -> bool:

@@ -33,6 +33,7 @@ from meshnode.optimization.demos.request import inline_data
 from meshnode.optimization.history import KIND as OPTIMIZATION
 from meshnode.optimization.request import with_max_trials
 from meshnode.optimization.results import OptimizationResult
+from meshnode.programs.metric_labels import Labels
 from meshnode.server.client_warnings import client_warnings
 from meshnode.server.node_protocol import ServedNode
 from meshnode.server.persistence_warning import persistence_warning
@@ -65,6 +66,7 @@ class _ResumeBody(msgspec.Struct, forbid_unknown_fields=True):
     budget: float | None = None
     retry_failed: bool = False
     prices: dict[str, tuple[float, float]] | None = None
+    labels: Labels | None = None
 
 
 async def list_runs(request: Request) -> Response:
@@ -131,7 +133,7 @@ async def control_run(request: Request) -> Response:
             await run.pause()
         case "resume":
             content = await read_body(request, 32 << 10) or b"{}"
-            body = decode_body(content, _ResumeBody, expected="{budget_usd, retry_failed, prices}, or nothing")
+            body = decode_body(content, _ResumeBody, expected="{budget_usd, retry_failed, prices, labels}, or nothing")
             await run.resume(**msgspec.structs.asdict(body))
         case other:
             raise UnknownMethod(f"a run has no action {other!r}; use cancel, pause, resume or delete")

@@ -2,7 +2,7 @@
 
 import meshnode
 
-from .program import Reader, is_typed, is_written
+from .program import Flagger, Reader, UntypedFlagger, is_typed, is_written, same_flag
 from .styles import STYLES
 
 app = meshnode.App()
@@ -17,3 +17,8 @@ for labels in ("typed", "written"):
 for name, metric in STYLES.items():
     app.metric(f"{name}.typed", labels="typed")(metric)
     app.metric(f"{name}.written", labels="written")(metric)
+
+app.program("flag")(Flagger)
+app.program("untyped_flag")(UntypedFlagger)
+app.metric("same_flag")(same_flag)
+app.metric("semantic")(same_flag)  # replaces the built-in one

@@ -17,9 +17,14 @@ def _without_app_types(monkeypatch):
 
 
 @pytest.fixture(scope="package")
-def mesh(tmp_path_factory):
+def cluster(tmp_path_factory):
     with contextlib.closing(Cluster(tmp_path_factory.mktemp("styles"))) as cluster:
         cluster.start("node-1", app=f"{__package__}.app:app", arguments=("--workers", "1"))
-        with meshnode.connect(cluster.nodes[0].seed) as mesh:
-            wait_until(lambda: any(one.slots for one in mesh.members()), "a worker")
-            yield mesh
+        yield cluster
+
+
+@pytest.fixture(scope="package")
+def mesh(cluster):
+    with meshnode.connect(cluster.nodes[0].seed) as mesh:
+        wait_until(lambda: any(one.slots for one in mesh.members()), "a worker")
+        yield mesh

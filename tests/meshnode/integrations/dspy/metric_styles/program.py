@@ -5,6 +5,7 @@ import datetime
 import decimal
 import enum
 import json
+from pathlib import Path
 from typing import Literal
 
 import dspy
@@ -107,6 +108,30 @@ class Reader(dspy.Module):
         prediction = dspy.Prediction(typed(written(int(note[0]))))
         dspy.settings.trace.append((self.read, {"note": note}, prediction))
         return prediction
+
+
+class Flagger(dspy.Module):
+    """Predicts whether a number is even. Each call adds a line to the file `bill`, in place of a model's charge."""
+
+    signature = "number, bill -> urgent: bool"
+
+    def __init__(self):
+        self.flag = dspy.Predict(self.signature)
+
+    def forward(self, number, bill):
+        with Path(bill).open("a") as file:
+            print(number, file=file)
+        prediction = dspy.Prediction(urgent=int(number) % 2 == 0)
+        dspy.settings.trace.append((self.flag, {"number": number, "bill": bill}, prediction))
+        return prediction
+
+
+class UntypedFlagger(Flagger):
+    signature = "number, bill -> urgent"
+
+
+def same_flag(gold, found, trace=None):
+    return gold.urgent == found.urgent
 
 
 def is_typed(gold, found, trace=None):

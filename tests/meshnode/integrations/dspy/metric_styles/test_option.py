@@ -53,7 +53,7 @@ def test_rescoring(mesh, tmp_path):
         assert run.rescore(is_written, labels="written").score == 100
         for labels in ("typed", None):
             with pytest.raises(
-                InvalidInput, match='as written, and its prediction is .*; pass mesh= and labels="typed"'
+                InvalidInput, match=r'as written, and its prediction is .*; pass mesh= and labels="typed"'
             ):
                 run.rescore(is_typed, labels=labels)
         for metric in ("equal", is_typed):
