@@ -7,7 +7,7 @@ import reprlib
 from collections.abc import Callable, Mapping
 from typing import Any, Literal, TypeAlias, get_args
 
-from meshnode.errors import InvalidInput, MeshError
+from meshnode.errors import InvalidInput
 from meshnode.recovery import Reason
 
 Labels: TypeAlias = Literal["typed", "written"]
@@ -61,7 +61,7 @@ def labels_error(difference: str, app_name: str | None) -> InvalidInput:
 
 def is_labels_error(error: BaseException) -> bool:
     """Return whether an error is a `labels_error`, which ends a run instead of failing a row."""
-    return isinstance(error, MeshError) and error.reason == Reason.NEEDS_LABELS
+    return type(error) is InvalidInput and error.reason == Reason.NEEDS_LABELS  # `isinstance` may run a user's code
 
 
 def _shown(value: Any) -> str:

@@ -173,7 +173,7 @@ async def test_one_evaluation_is_one_trace_over_nodes_and_workers(nodes: list[me
     spans = [span for span in (*client.spans.ring, *worker.spans.ring) if span.trace == root.trace]
     by_id = {span.id: span for span in spans}
     runs = [span for span in spans if span.name == "run reverse"]
-    assert len(runs) == 3
+    assert len(runs) == 4  # the check of the labels, and the examples
     for run in runs:
         task = by_id[run.parent]
         server_span = by_id[task.parent]

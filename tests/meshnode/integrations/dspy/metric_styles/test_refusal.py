@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-import meshnode
+import meshnode.runs
 from meshnode.errors import InvalidInput, MeshError
 from meshnode.evaluation import label_check
 
@@ -103,7 +103,7 @@ def test_an_iterator_that_was_checked_still_runs_in_full(form, mesh, bill):
 
 def test_a_script_without_dspy_cannot_have_typed_labels(mesh, cluster, bill, tmp_path):
     script = f"""
-import meshnode
+import meshnode.runs
 with meshnode.connect({cluster.nodes[0].seed!r}) as mesh:
     mesh.evaluate("flag", {file_of(as_text(bill), tmp_path)!r}, metric=lambda *_: 1, labels="typed")
 """
@@ -119,7 +119,7 @@ def test_a_type_that_only_a_prediction_has_ends_the_run_without_a_score(metric, 
     with pytest.raises(InvalidInput, match=FORMS):
         mesh.evaluate("untyped_flag", with_late_text(bill), metric=metric, **options)
     assert all(row.score == 1 for row in rows)
-    with meshnode.load_run("flags", options["runs"]) as run:
+    with meshnode.runs.load("flags", runs=options["runs"]) as run:
         assert (run.run.state, run.is_scored) == ("failed", False)
         assert all(row.score == 1 for row in run.rows())
 
