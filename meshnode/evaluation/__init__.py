@@ -1,6 +1,7 @@
 """Evaluates a program over a dataset, on local workers or across the mesh.
 
     options, request   declare and validate options, and prepare a run
+    label_check        refuses labels with two forms before a run starts
     coordinator        runs an evaluation
     dataset, datasets  read examples lazily
     scheduler          assigns examples to nodes, with retries and hedging

@@ -41,7 +41,7 @@ TIMEOUT_S = 20.0  # of each request; the first one includes building the program
 MIN_RETRY_S = 0.05
 
 
-async def check_labels(
+async def precheck_labels(
     mesh: Mesh, program: str, examples: Examples, metric: Metrics, request: RunRequest, state: bytes | None = None
 ) -> Examples:
     """Return the examples to run: a copy, if the check has used them up. Raises InvalidInput."""

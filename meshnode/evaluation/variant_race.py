@@ -15,7 +15,7 @@ from meshnode.errors import InvalidInput
 from meshnode.evaluation.batched import BatchedEvaluation
 from meshnode.evaluation.coordinator import Settings
 from meshnode.evaluation.dataset import Examples, as_mapping, batches
-from meshnode.evaluation.label_check import check_labels
+from meshnode.evaluation.label_check import precheck_labels
 from meshnode.evaluation.pinning import PINNED, Pins
 from meshnode.evaluation.race_runner import RaceRunner, slots_for
 from meshnode.evaluation.racing import Race, shuffled
@@ -60,7 +60,7 @@ async def race_variants(
     for label, request in requests.items():
         with warnings[label].as_current():
             prepared[label] = await prepare(mesh, program, request, pins)
-            await check_labels(mesh, program, data, request.metric, request, prepared[label].state)
+            await precheck_labels(mesh, program, data, request.metric, request, prepared[label].state)
     async with AsyncExitStack() as stack:
         runs, entrants = {}, {}
         for label, request in requests.items():

@@ -81,6 +81,20 @@ def test_a_command_is_refused_in_one_line(command, cluster, bill, tmp_path):
     assert not bill.exists()
 
 
+@pytest.mark.slow
+def test_the_evaluation_of_a_job_is_refused(cluster, bill, tmp_path):
+    data = file_of(with_late_text(bill), tmp_path)
+    (tmp_path / "score.py").write_text(f"""
+import meshnode
+from {__package__}.app import app
+with meshnode.connect(app=app) as mesh:
+    mesh.evaluate("flag", {data!r}, metric="same_flag")
+""")
+    done = cluster.meshnode("exec", "--", sys.executable, str(tmp_path / "score.py"), check=False)
+    assert FORMS in done.stderr
+    assert not bill.exists()
+
+
 def test_a_metric_with_the_name_of_a_built_in_one_is_refused_too(mesh, bill):
     with pytest.raises(InvalidInput, match=r'write @app\.metric\("semantic"'):
         mesh.evaluate("flag", as_text(bill), metric="semantic")
@@ -120,7 +134,7 @@ def test_a_type_that_only_a_prediction_has_ends_the_run_without_a_score(metric, 
         mesh.evaluate("untyped_flag", with_late_text(bill), metric=metric, **options)
     assert all(row.score == 1 for row in rows)
     with meshnode.runs.load("flags", runs=options["runs"]) as run:
-        assert (run.run.state, run.is_scored) == ("failed", False)
+        assert (run.run.state, (run.run.summary or {}).get("score")) == ("failed", None)
         assert all(row.score == 1 for row in run.rows())
 
 
