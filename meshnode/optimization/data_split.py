@@ -17,6 +17,7 @@ import msgspec
 
 from meshnode.core.serialization import pack
 from meshnode.core.text.suggestions import other_case
+from meshnode.core.text.words import SPLITTER, Splitter
 from meshnode.errors import InvalidInput
 from meshnode.evaluation.labels import is_label_name
 from meshnode.evaluation.racing import shuffled
@@ -55,10 +56,10 @@ class Inputs(NamedTuple):
         """The groups of the base's demos."""
         return {self.originals.get(key, key) for key in self.seen}
 
-    def with_copies(self, examples: Iterable[Example]) -> Inputs:
+    def with_copies(self, examples: Iterable[Example], splitter: Splitter = SPLITTER) -> Inputs:
         """Return inputs whose `group` knows the near-copies among these examples. CPU-bound."""
         values = {self.key(one): [one.get(name) for name in self.names] for one in examples}
-        return self._replace(originals=near_copies(values))
+        return self._replace(originals=near_copies(values, splitter))
 
 
 def _check_letter_case(taken: Sequence[str], outputs: Sequence[str], fields: Sequence[str]) -> None:

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple, TypeAlias
 
 import msgspec
 
-from meshnode.programs.nearest_demos import WORD
+from meshnode.core.text.words import FIRST_WORD, Splitter, word_set
 
 Example: TypeAlias = Mapping[str, Any]
 Vector: TypeAlias = Mapping[str, int]
@@ -100,7 +100,7 @@ def in_turns(groups: Sequence[Sequence[int]]) -> list[int]:
 
 
 def group_classes(
-    examples: Sequence[Example], classes: Sequence[DemoClass], inputs: Sequence[str], count: int
+    examples: Sequence[Example], classes: Sequence[DemoClass], inputs: Sequence[str], count: int, splitter: Splitter
 ) -> list[list[int]]:
     """Return at least `count` groups for `DemoGroups`, or one for each example if there are fewer. Blocks."""
     rng = random.Random(0)
@@ -108,7 +108,8 @@ def group_classes(
     missing = count - sum(len(one.members) for one in wanted)
     others = [index for one in classes if not one.weight for index in one.members]
     groups = [(float(one.weight), one.members) for one in wanted]
-    vectors = word_vectors({index: words_of(examples[index], inputs) for _, group in groups for index in group})
+    members = (index for one in wanted for index in one.members)
+    vectors = word_vectors({index: words_of(examples[index], inputs, splitter) for index in members})
     while len(groups) < count and (divisible := [one for one in groups if len(one[1]) > 1]):
         weight, group = heaviest = max(divisible, key=lambda one: one[0])
         groups.remove(heaviest)
@@ -123,7 +124,7 @@ def group_demos(examples: Sequence[Example], count: int) -> DemoGroups:
     sample = rng.sample(range(len(examples)), min(len(examples), max(MAX_EXAMPLES, count)))
     indices = sorted({_key(examples[index]): index for index in sample}.values())
     label = label_field([examples[index] for index in indices])
-    vectors = word_vectors({index: words_of(examples[index], examples[index].keys() - {label}) for index in indices})
+    vectors = word_vectors({index: words_of(examples[index], examples[index].keys() - {label}, 1) for index in indices})
     by_label = defaultdict(list)
     for index in indices:
         by_label["" if label is None else str(examples[index][label])].append(index)
@@ -149,10 +150,12 @@ def label_field(examples: Sequence[Example]) -> str | None:
     return min(classes, key=lambda name: (name not in ("answer", "label"), -classes[name], str(name)), default=None)
 
 
-def words_of(example: Example, names: Iterable[str]) -> set[str]:
+def words_of(example: Example, names: Iterable[str], splitter: Splitter) -> set[str]:
     """Return the words at the start of these fields."""
-    texts = (value for name in names if isinstance(value := example.get(name), str | list | dict))
-    return {word for text in texts for word in WORD.findall(str(text)[:MAX_CHARS].lower())}
+    text = " ".join(str(value)[:MAX_CHARS] for value in map(example.get, names) if isinstance(value, str | list | dict))
+    if splitter == 1:  # here it has only lowered the letter case
+        return set(FIRST_WORD.findall(text.lower()))
+    return word_set(text, splitter)
 
 
 def word_vectors(words: Mapping[int, set[str]]) -> dict[int, Vector]:

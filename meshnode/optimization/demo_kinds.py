@@ -42,7 +42,8 @@ def further_demos(space: Space) -> dict[str, Any]:
         examples = map(space.fields.as_demo, (*space.demos, *space.examples))
         distinct = list({to_json(one): one for one in examples}.values())
         if pool := fitting(rng.sample(distinct, len(distinct)), MAX_POOL_BYTES):
-            found[NEAREST_EXAMPLES] = Retrieval(space.max_demos, list(space.retrieves_by), pool).to_json()
+            retrieval = Retrieval(space.max_demos, list(space.retrieves_by), pool, space.rules.splitter)
+            found[NEAREST_EXAMPLES] = retrieval.to_json()
     if space.allows_larger:
         indexes = (space.labeled_groups or space.groups).by_rank()[:LARGER]
         larger = fitting([space.solved.get(index, space.demo(index)) for index in indexes], MAX_SET_BYTES)

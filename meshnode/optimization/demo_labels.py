@@ -21,6 +21,7 @@ from typing import Any, NamedTuple, TypeAlias
 from meshnode.core.text.cell_values import parse_cell
 from meshnode.core.text.counts import counted
 from meshnode.core.text.json_text import to_json
+from meshnode.core.text.words import SPLITTER, Splitter
 from meshnode.optimization.demo_fields import DemoFields
 from meshnode.optimization.demo_groups import MAX_EXAMPLES, MAX_LABEL_CHARS, DemoClass, group_classes
 from meshnode.optimization.held_out import Example
@@ -50,11 +51,12 @@ class DemoLabels:
     """The classes of the examples that a search may see. The constructor is CPU-bound.
 
     names: the outputs whose values are short and repeat. counts: the distinct examples with each of their tags.
-    lists: those of the names of which an example may have several.
+    lists: those of the names of which an example may have several. splitter: finds their words, to group them.
     """
 
-    def __init__(self, examples: Sequence[Example], fields: DemoFields) -> None:
+    def __init__(self, examples: Sequence[Example], fields: DemoFields, splitter: Splitter = SPLITTER) -> None:
         self.fields = fields
+        self.splitter = splitter
         distinct = [examples[index] for index in self._distinct(examples)]
         self.names: list[str] = []
         self.lists: list[str] = []
@@ -114,7 +116,8 @@ class DemoLabels:
 
     def groups(self, examples: Sequence[Example], count: int) -> list[list[int]]:
         """Return the groups from which sets of `count` demos are drawn; see `group_classes`."""
-        return group_classes(examples, self.classes(examples, random.Random(0)), self.fields.inputs, count)
+        classes = self.classes(examples, random.Random(0))
+        return group_classes(examples, classes, self.fields.inputs, count, self.splitter)
 
     def with_every_class(self, examples: Sequence[Example], order: Sequence[int], size: int) -> list[int]:
         """Reorder indices, so that the first `size` have some of every label, unless that takes half of them.

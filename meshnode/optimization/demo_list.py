@@ -35,7 +35,8 @@ def demo_list(examples: Sequence[Example], labels: DemoLabels, count: int) -> li
 
 
 def _typical(examples: Sequence[Example], labels: DemoLabels, classes: Sequence[DemoClass]) -> list[int]:
-    groups = group_classes(examples, [one for one in classes if one.weight], labels.fields.inputs, GROUPS)
+    wanted = [one for one in classes if one.weight]
+    groups = group_classes(examples, wanted, labels.fields.inputs, GROUPS, labels.splitter)
     ranked = in_turns(groups)
     first = set(labels.one_of_each(examples, ranked[::-1]).values())
     last = [index for one in classes if not one.weight for index in one.members]
@@ -57,8 +58,8 @@ def _resembling(examples: Sequence[Example], labels: DemoLabels, classes: Sequen
 def _vectors(examples: Mapping[int, Example], labels: DemoLabels) -> dict[int, Vector]:
     """Return vectors in which the inputs and the outputs weigh the same, however long they are."""
     fields = labels.fields
-    inputs = word_vectors({index: words_of(one, fields.inputs) for index, one in examples.items()})
-    outputs = word_vectors({index: words_of(one, fields.outputs) for index, one in examples.items()})
+    inputs = word_vectors({index: words_of(one, fields.inputs, labels.splitter) for index, one in examples.items()})
+    outputs = word_vectors({index: words_of(one, fields.outputs, labels.splitter) for index, one in examples.items()})
     return {
         index: {**inputs[index], **{f"> {word}": weight for word, weight in outputs[index].items()}}
         for index in examples

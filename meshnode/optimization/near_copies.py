@@ -13,6 +13,7 @@ from collections.abc import Collection, Hashable, Iterator, Mapping, Sequence
 from itertools import chain, combinations, filterfalse
 from typing import Any, TypeAlias
 
+from meshnode.core.text.words import Splitter
 from meshnode.programs.nearest_demos import NEAR_DUPLICATE, words_in
 
 RARE_WORDS = 4  # of each example
@@ -22,9 +23,9 @@ MAX_COPIES = 8  # or a tenth of the examples; a larger group shares a template, 
 _Words: TypeAlias = tuple[tuple[str, ...], ...]  # of each input, sorted; sets would take ten times the memory
 
 
-def near_copies(inputs: Mapping[str, Sequence[Any]]) -> dict[str, str]:
+def near_copies(inputs: Mapping[str, Sequence[Any]], splitter: Splitter) -> dict[str, str]:
     """Map the key of each near-copy to that of the shortest in its group. inputs: their values by key. CPU-bound."""
-    words = {key: tuple(map(_sorted_words, inputs[key])) for key in sorted(inputs)}
+    words = {key: tuple(_sorted_words(one, splitter) for one in inputs[key]) for key in sorted(inputs)}
     most = max(MAX_COPIES, len(words) // 10)
     originals = {}
     for group in _groups(words, inputs, most):
@@ -34,8 +35,8 @@ def near_copies(inputs: Mapping[str, Sequence[Any]]) -> dict[str, str]:
     return originals
 
 
-def _sorted_words(value: Any) -> tuple[str, ...]:
-    return tuple(sorted(map(sys.intern, words_in(value))))
+def _sorted_words(value: Any, splitter: Splitter) -> tuple[str, ...]:
+    return tuple(sorted(map(sys.intern, words_in(value, splitter))))
 
 
 def _groups(words: Mapping[str, _Words], inputs: Mapping[str, Sequence[Any]], most: int) -> Iterator[list[str]]:

@@ -21,6 +21,7 @@ from meshnode.jobs.replay.attempt_gateway import AttemptGateway
 from meshnode.jobs.startup._meshnode_redirect import ECONOMY_VARIABLE, GATEWAY_VARIABLE
 from meshnode.mesh import Mesh, Request
 from meshnode.models.limits.run_budget import left_usd
+from meshnode.optimization.run_version import version_of_nodes
 from meshnode.optimization.search_space import SEARCH_VERSION
 from meshnode.programs.tasks.model_requests import MAX_WAIT_S, REPORT_EVERY_S, TaskRequests, task_requests
 from meshnode.programs.tasks.run_context import SEARCH_VERSION_KEY
@@ -79,7 +80,8 @@ class SharedAttempt:
     async def allow_sizing(self) -> None:
         """Let searches use samples from now on, unless the job has responses that may belong to a whole search."""
         if not self._gateway.report.recorded:
-            await self.exchange(ExchangeDecision(self._attempt.run_id, SIZES_SEARCHES, b"%d" % SEARCH_VERSION))
+            version = version_of_nodes(self._mesh, SEARCH_VERSION)
+            await self.exchange(ExchangeDecision(self._attempt.run_id, SIZES_SEARCHES, b"%d" % version))
 
     def close(self) -> None:
         """End all streams."""
