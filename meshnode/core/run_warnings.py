@@ -24,6 +24,7 @@ OUTCOME_WARNINGS = "outcome_warnings"  # the summary key that lists those that a
 HEADER = "Meshnode-Warnings"  # a JSON list: a client's warnings about the input of the run that it requests
 MAX_WARNINGS = 40
 MAX_CHARS = 2000
+EXAMPLE = "; for example, "  # of the warnings that differ only after this, a run keeps the first
 OMITTED = "the run has too many warnings, so some are omitted"
 
 
@@ -50,6 +51,9 @@ class RunWarnings:
         if not text or text in self._is_outcome:
             return
         text = sanitized(text)
+        subject, marker, _ = text.partition(EXAMPLE)
+        if marker and any(one.startswith(subject + marker) for one in self):
+            return
         if not is_outcome and len(self._is_outcome) >= MAX_WARNINGS and text not in self._is_outcome:
             text = OMITTED
         if text in self._is_outcome:

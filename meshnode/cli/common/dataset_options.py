@@ -111,10 +111,11 @@ class CheckedDataset:
 
 
 def precheck_files(
-    data: Sequence[str], columns: Sequence[str], metric: str, limit: int | None = None
+    data: Sequence[str], columns: Sequence[str], metric: str, limit: int | None = None, further: Sequence[str] = ()
 ) -> CheckedDataset:
-    """Read the files once up front, to report a bad line early. Raises InvalidInput."""
+    """Read the files once up front, to report a bad line or label early. further: metrics. Raises InvalidInput."""
     from meshnode.evaluation.datasets import read_examples
+    from meshnode.evaluation.metrics.label_check import check_labels, label_checks
     from meshnode.evaluation.metrics.precheck import SAMPLE_SIZE
 
     _show_warnings()
@@ -130,6 +131,8 @@ def precheck_files(
     if not examples.can_be_read_again:
         first = list(itertools.islice(reading, 1))  # reading more could block on a slow source
         return CheckedDataset(itertools.chain(first, reading), None, _metric_warning(metric, first), examples.paths)
+    if not (context and (context.params.get("resume") or context.params.get("run"))):
+        check_labels(label_checks([metric, *further]), head)  # a node gets a stream, and starts on its first examples
     first = list(itertools.islice(reading, SAMPLE_SIZE))
     return CheckedDataset(head, len(first) + sum(1 for _ in reading), _metric_warning(metric, first), examples.paths)
 

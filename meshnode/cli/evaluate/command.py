@@ -159,7 +159,7 @@ def evaluate(
     )
     attached = {"--resume": resume, "--out": out, "--junit": junit, "--fail-under": fail_under}
     check_detach(detach, {**attached, "--no-keep": keep is False or None, "--repeat": repeat > 1 or None}, notify)
-    found = precheck_files(data, columns, metrics[0], flags["limit"])
+    found = precheck_files(data, columns, metrics[0], flags["limit"], metrics[1:])
     if not is_single and (found.total is None or resume is not None or out is not None or junit is not None):
         what = "needs data that can be read again, and cannot be combined with --resume, --out or --junit"
         raise click.BadParameter(what, param_hint="--repeat" if repeat > 1 else "a repeated --model or --state")

@@ -24,6 +24,7 @@ _KATAKANA = r"[\p{Katakana}\u30fc]"
 _UNSPACED = r"[[\p{lb=SA}\p{lb=ID}\p{lb=CJ}\p{lb=AK}\p{Han}\p{Hiragana}\p{Katakana}\p{Hangul}]&&[\p{L}\p{Nl}]]"
 #: A letter with the vowels that are written before or after it, its marks, and the consonants that are stacked below.
 _SYLLABLE = rf"\p{{LOE}}?{_UNSPACED}(?:\p{{InSC=Invisible_Stacker}}\p{{L}}|[\p{{M}}\u0e30\u0e32\u0eb0\u0eb2])*"
+_COMMON = r"[\u3041-\u3096\u4e00-\u9fff\uac00-\ud7a3]\p{M}*"  # a shortcut for the most frequent of those
 _DIGIT_OR_INVISIBLE = r"[[\p{Nd}--[0-9]]\p{Cf}\p{VS}\u0640]"  # the last one stretches Arabic words
 #: NFKC would turn these exponents, indices and fractions into plain digits.
 _WITHOUT_SMALL_DIGITS = re.compile(r"[^\u00b2\u00b3\u00b9\u00bc-\u00be\u2070-\u209f\u2150-\u215f]+")
@@ -43,7 +44,9 @@ def plain_form(text: str) -> str:
         return text
     if not unicodedata.is_normalized("NFKC", text):
         text = _WITHOUT_SMALL_DIGITS.sub(lambda found: unicodedata.normalize("NFKC", found[0]), text)
-    return str(_pattern(_DIGIT_OR_INVISIBLE).sub(lambda found: str(unicodedata.digit(found[0], "")), text))
+    for character in _pattern(_DIGIT_OR_INVISIBLE).findall("".join(set(text))):
+        text = text.replace(character, str(unicodedata.digit(character, "")))
+    return text
 
 
 def without_case(text: str) -> str:
@@ -60,7 +63,7 @@ def word_set(text: str, splitter: Splitter) -> set[str]:
 
 @cache
 def _word(letter: str) -> Any:
-    return _pattern(rf"[{letter}--{_UNSPACED}]+|{_KATAKANA}+|{_SYLLABLE}")
+    return _pattern(rf"{_COMMON}|[{letter}--{_UNSPACED}]+|{_KATAKANA}+|{_SYLLABLE}")
 
 
 @cache

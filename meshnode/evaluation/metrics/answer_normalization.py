@@ -1,15 +1,14 @@
 """Normalizes answers for comparison.
 
-`normalize_together` applies SQuAD normalization (Rajpurkar 2016): lower case, without punctuation, articles or extra
-whitespace.
+`words_of` applies SQuAD normalization (Rajpurkar 2016) to any script: no letter case, punctuation or articles.
 That was designed for names and phrases, so this version preserves:
 
-    signs and decimal points   "-5" is not "5", "1.5" not "15", "1/2" not "12"; "1,000" is "1000"
+    signs and decimal marks    "-5" is not "5", "1.5" not "15", "1/2" not "12"; "1,000" is "1000", and "2,5" is "2.5"
     operators                  "x+1" is not "x-1", "x<3" not "x>3", "C++" not "C#"
-    a lone article             "A" is a multiple-choice answer
+    a final article            "A" is a multiple-choice answer, and "vitamin A" not "vitamin"
     lone punctuation           "+" is not "-"
 
-It also drops the punctuation of other scripts, and LaTeX markup. `are_equal` is stricter than the word-based metrics:
+It also drops LaTeX markup. `are_equal` is stricter than the word-based metrics:
 "5%" is not "5", "-x" not "x", and "x + y" not "x - y".
 """
 
@@ -19,26 +18,43 @@ import math
 import re
 import string
 import unicodedata
-from collections.abc import Sequence
 from enum import Enum
 from typing import Any
 
-_ARTICLES = re.compile(r"\b(a|an|the)\b")
-#: Maps dashes, the typographic apostrophe and full-width forms to ASCII, and drops zero-width characters.
-PLAIN = {
+from meshnode.core.text.words import plain_form, split_words, without_case
+from meshnode.evaluation.metrics.numerals import AMBIGUOUS, NUMERAL, plain_numeral, warn_of_reading
+
+#: English, German, French, Spanish, Italian and Portuguese ones, unless they are common words in another of these.
+_ARTICLES = frozenset({
+    "a", "an", "the", "der", "die", "das", "dem", "den", "ein", "eine", "einen", "einem", "einer", "le", "la", "les",
+    "un", "une", "el", "los", "las", "una", "il", "gli", "um", "uma",
+})  # fmt: skip
+#: The start of a name, such as "El Salvador", or an abbreviation.
+_NOT_AN_ARTICLE = re.compile(r"\b(?:El|L[aeo]s?|Il|Den|Un|LA|UN)(?= [A-Z])")
+_ELIDED_ARTICLE = re.compile(r"\bl'(?=\w)")
+#: Dashes, the typographic apostrophe, and the Arabic separators in numbers and lists.
+_TO_ASCII = {
     **dict.fromkeys((0x2212, *range(0x2010, 0x2015)), "-"),
-    **dict.fromkeys((0x200B, 0x2060, 0xFEFF), ""),
-    **{0xFF01 + offset: chr(0x21 + offset) for offset in range(94)},
     0x2019: "'",
-    0x3000: " ",
+    0x066A: "%",
+    0x066B: ".",
+    0x066C: "'",
+    0x060C: ", ",
 }
-_THOUSANDS = re.compile(r"(?<![\d.,])(\d{1,3}(?:,\d{3})+)(?![\d,])")
+#: Full-width punctuation includes the space after it.
+_WIDE_PUNCTUATION = re.compile(r"[\uff01\uff09\uff1b\uff1f]|\uff0c(?!\d{3})|\uff1a(?!\d\d)|(?=\uff08)")
+_OTHER_SYMBOL = re.compile(r"[^\w\x00-\x7f]")
+_MIDDLE_DOTS = "\u00b7\u30fb"  # they join the parts of a name
+#: The digits, and the Latin, Greek and Cyrillic letters. Next to another script, a sign or a letter needs no space.
+SPACED = r"\dA-Za-z\u00c0-\u00d6\u00d8-\u00f6\u00f8-\u052f\u1e00-\u1fff"
+CURRENCY = r"[$£¥\u0e3f\u20a0-\u20c0]"
 # Private-use characters protect the punctuation inside numbers while the rest is stripped.
-_SIGN = re.compile(r"(?<![\w)\]%.-])-(?=[$€£¥]?\.?\d)")
-_POINT = re.compile(r"(?<!\w)\.(?=\d)")
+_SIGN = re.compile(rf"-(?<![{SPACED})\]%.-]-)(?={CURRENCY}?\.?\d)")
+_POINT = re.compile(r"\.(?<!\w\.)(?=\d)")
 _WITHIN = re.compile(r"(?<=\d)[^\w\s](?=\d)")
 _OPERATOR = re.compile(r"(?<=\w)\++|(?<=\b[a-z])#(?!\w)|(?:(?<=\b[a-z])|(?<=\b[a-z] ))[<>]=?(?= ?-?\d)")
 _PROTECT = {mark: chr(0xE000 + offset) for offset, mark in enumerate(string.punctuation)}
+_PROTECTED = re.compile("[\ue000-\ue01f]")
 _RESTORE = str.maketrans({protected: mark for mark, protected in _PROTECT.items()})
 #: A percent sign, the minus before a variable, bracket or root, and the minus of a grade such as "A-".
 _UNARY = re.compile(
@@ -46,21 +62,54 @@ _UNARY = re.compile(
     r"|(?<=\b[a-z])-(?=[*.]*$)"
 )
 _BINARY = re.compile(r"(?:(?<=(?<![a-z])[a-z])|(?<=[\d)])) ?([-+*/^=<>]) ?(?=[a-z](?![a-z])|[\d(])")
-_PUNCTUATION = str.maketrans("", "", string.punctuation)
+_PUNCTUATION = re.compile(f"[{re.escape(string.punctuation)}]+")
+_DIGIT = re.compile(r"\d")
 
 
-def normalize_together(*texts: str) -> list[str]:
-    """Normalize strings together, skipping any step that would make one of them empty."""
-    plain = [_plain(text) for text in texts]
-    bare = [_without_punctuation(text) for text in plain]
-    if any(not one and text.strip() for one, text in zip(bare, plain, strict=True)):
-        return [" ".join(text.split()) for text in plain]
-    short = [" ".join(_ARTICLES.sub(" ", one).split()) for one in bare]
-    return bare if any(not one and text for one, text in zip(short, bare, strict=True)) else short
+def plain_text(text: str) -> str:
+    """Unify the forms of letters, digits and punctuation."""
+    if text.isascii():
+        return text
+    return plain_form(_WIDE_PUNCTUATION.sub(r"\g<0> ", text)).translate(_TO_ASCII)
+
+
+def words_of(one: str, other: str) -> tuple[list[str], list[str]]:
+    """Return the normalized words of two strings, skipping any step that would leave one of them without any."""
+    texts = _with_common_numerals(_plain(one), _plain(other))
+    if "\u0131" in one + other and "I" in one + other:  # Turkish has that as the capital of its dotless letter
+        texts = [text.replace("\u0131", "i") for text in texts]
+    words = [split_words(_without_punctuation(text), with_symbols=True) for text in texts]
+    if any(text.strip() and not own for text, own in zip(texts, words, strict=True)):
+        return texts[0].split(), texts[1].split()
+    articles = _ARTICLES.difference(map(str.lower, _NOT_AN_ARTICLE.findall(f"{one}\n{other}")))
+    first, second = ([word for word in own[:-1] if word not in articles] + own[-1:] for own in words)
+    return first, second
 
 
 def _plain(text: str) -> str:
-    return unicodedata.normalize("NFD", without_latex(text.translate(PLAIN))).lower()
+    return without_case(without_latex(plain_text(text)))
+
+
+def _with_common_numerals(one: str, other: str) -> list[str]:
+    """Give one spelling to the numbers that both strings have with different separators."""
+    in_one = set(NUMERAL.findall(one))
+    in_other = set(NUMERAL.findall(other)) if in_one else set()
+    common = _readings(in_one - in_other) & _readings(in_other - in_one)
+    if not common:
+        return [one, other]
+
+    def respelled(found: re.Match[str]) -> str:
+        numeral = found[0]
+        reading = min(_readings({numeral}) & common, default=numeral)
+        if AMBIGUOUS.fullmatch(numeral) and reading not in (numeral, plain_numeral(numeral, ".")):
+            warn_of_reading(numeral, reading)
+        return reading
+
+    return [NUMERAL.sub(respelled, text) for text in (one, other)]
+
+
+def _readings(numerals: set[str]) -> set[str]:
+    return {plain_numeral(numeral, mark) for numeral in numerals for mark in ".,"}
 
 
 def _have_same_operators(one: str, other: str) -> bool:
@@ -72,14 +121,23 @@ def _have_same_operators(one: str, other: str) -> bool:
 
 
 def _without_punctuation(text: str) -> str:
-    text = _OPERATOR.sub(lambda found: "".join(_PROTECT[mark] for mark in found[0]), text)
-    if any(letter.isdigit() for letter in text):
-        text = _THOUSANDS.sub(lambda found: found[0].replace(",", ""), text)
+    if any(mark in text for mark in "+#<>"):  # the pattern is slow
+        text = _OPERATOR.sub(lambda found: "".join(_PROTECT[mark] for mark in found[0]), text)
+    if _DIGIT.search(text):
         text = _SIGN.sub(_PROTECT["-"], _POINT.sub("0" + _PROTECT["."], text))
         text = _WITHIN.sub(lambda found: _PROTECT.get(found[0], found[0]), text)
+    if "'" in text:
+        text = _ELIDED_ARTICLE.sub("le ", text)
     if not text.isascii():
-        text = "".join(letter for letter in text if not unicodedata.category(letter).startswith("P"))
-    return " ".join(text.translate(_PUNCTUATION).translate(_RESTORE).split())
+        text = _OTHER_SYMBOL.sub(_space_for_punctuation, text)
+    text = _PUNCTUATION.sub("", text)
+    return text if text.isascii() else _PROTECTED.sub(lambda found: found[0].translate(_RESTORE), text)
+
+
+def _space_for_punctuation(found: re.Match[str]) -> str:
+    if found[0] in _MIDDLE_DOTS:
+        return ""
+    return " " if unicodedata.category(found[0]).startswith("P") else found[0]
 
 
 _LATEX_TEXT = re.compile(r"\\(?:text(?:bf|it|rm)?|math(?:bf|rm|it)|mbox|boxed|fbox)\s*\{([^{}]*)\}")
@@ -124,18 +182,21 @@ def text_of(value: Any) -> str:
 def are_equal(one: Any, other: Any) -> bool:
     """Return whether two answers are equivalent. A number equals its string form."""
     if isinstance(one, str) and isinstance(other, str):
-        first, second = normalize_together(one, other)
+        first, second = words_of(one, other)
         return first == second and (one == other or _have_same_operators(one, other))
     if isinstance(one, list | tuple | dict) or isinstance(other, list | tuple | dict):
         return bool(one == other)
     first_number, second_number = _plain_number(one), _plain_number(other)
-    if first_number is not None and second_number is not None:
-        # Integers may be long ids, so compare them exactly; floats get a rounding tolerance.
-        return first_number == second_number or (
-            float in (type(first_number), type(second_number))
-            and math.isclose(first_number, second_number, rel_tol=1e-9)
-        )
+    if first_number is not None and second_number is not None and are_close(first_number, second_number):
+        return True
     return are_equal(text_of(one), text_of(other))
+
+
+def are_close(one: float, other: float) -> bool:
+    """Compare numbers. Integers may be long ids, so only fractions get a tolerance for rounding."""
+    if one % 1 == 0 and other % 1 == 0:
+        return one == other
+    return math.isclose(one, other, rel_tol=1e-9)
 
 
 def _plain_number(value: Any) -> float | None:
@@ -144,15 +205,9 @@ def _plain_number(value: Any) -> float | None:
         return None
     if isinstance(value, int | float):
         return value
-    text = _THOUSANDS.sub(lambda found: found[0].replace(",", ""), text_of(value).translate(PLAIN))
     for kind in (int, float):
         try:
-            return kind(text)
-        except ValueError:
+            return kind(plain_text(text_of(value)))
+        except ValueError, TypeError:  # the view of a date is a string that `int` takes for a date
             continue
     return None
-
-
-def words_of(*texts: str) -> list[Sequence[str]]:
-    """Return the normalized words of each string."""
-    return [text.split() for text in normalize_together(*texts)]

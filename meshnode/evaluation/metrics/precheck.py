@@ -11,6 +11,7 @@ from meshnode.core.text.suggestions import spelling_in
 from meshnode.evaluation.datasets.column_mapping import matching_conversion
 from meshnode.evaluation.metrics.answer_extraction import choice_of, number_of
 from meshnode.evaluation.metrics.answer_normalization import text_of
+from meshnode.evaluation.metrics.label_cells import as_list, options_of
 
 SAMPLE_SIZE = 100
 #: Other common names for the answer column.
@@ -35,13 +36,11 @@ def metric_mismatch(metric: str, examples: Iterable[Mapping[str, Any]]) -> str |
         return f"an 'answer' is an object, which never equals a string; select a field: --map answer=answer.{inner}"
     references: list[Any] = []
     for answer in answers:
-        if isinstance(answer, list | tuple):
-            references.extend(answer)
-        else:
-            references.append(answer)
+        listed = as_list(answer)
+        references += [answer] if listed is None else listed
     if not any(text_of(right).strip() for right in references):
         return "all answers are empty, so only empty predictions will score"
-    if metric == "choice" and {"choices", "options"} & seen[0].keys():
+    if metric == "choice" and options_of(seen[0]).letters:
         return None  # answers may be option strings or indices
     if problem := _suggest_metric(metric, [right for right in references if text_of(right).strip()]):
         return problem

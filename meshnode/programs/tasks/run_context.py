@@ -6,7 +6,7 @@ A payer is the id of a run. For a run with its own budget inside a job it is JOB
 from __future__ import annotations
 
 import re
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Collection, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Any, NamedTuple, Protocol, TypeAlias
@@ -58,6 +58,7 @@ class RunContext(NamedTuple):
     budget_usd: float | None = None
     is_budget_unchecked: bool = False  # the run got it after its submission
     wind_down: StopRequests | None = None
+    app_metrics: Collection[str] = ()  # the names of those of this node's app, which override built-in ones
 
 
 _OUTSIDE_A_RUN = RunContext()
