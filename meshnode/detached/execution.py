@@ -23,7 +23,9 @@ from meshnode.detached.shipment import SHIPS_CODE
 from meshnode.errors import InvalidInput
 from meshnode.evaluation.budget_check import BUDGET_CHECKED
 from meshnode.evaluation.dataset import Examples
+from meshnode.evaluation.metrics.results import Metrics
 from meshnode.evaluation.results import EvaluationResult
+from meshnode.evaluation.scheduler.node_tracker import Distributed
 from meshnode.mesh import Mesh
 from meshnode.optimization.demos import Demos
 from meshnode.optimization.results import OptimizationResult
@@ -58,6 +60,10 @@ class Engine(Protocol):
     @property
     def demos(self) -> Demos:
         """See `Node.demos`."""
+        ...
+
+    async def _script_view(self, programs: Sequence[str], metric: Metrics, distributed: Distributed) -> Mesh | None:
+        """See `Node._script_view`."""
         ...
 
     @property

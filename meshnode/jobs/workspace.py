@@ -24,7 +24,7 @@ import json
 import os
 import shutil
 import tempfile
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 
@@ -232,10 +232,13 @@ def host_variables(environment: Mapping[str, str]) -> dict[str, str]:
     return {name: value for name, value in given.items() if not url_secrets(value)}
 
 
-def worker_variables(argv: Sequence[str]) -> dict[str, str]:
-    """Return the variables that make a worker take on a script's arguments, and compare its state with the script's."""
+def worker_variables(argv: Sequence[str], own: Iterable[str] = ()) -> dict[str, str]:
+    """Return the variables that make a worker take on a script's arguments, and compare its state with the script's.
+
+    own: the further variables that the worker gets, and the script does not.
+    """
     of_host = [*HOST_VARIABLES, "HOME", "USER", "TMPDIR", "PYTHONPATH", "VIRTUAL_ENV", JOB_VARIABLE]
-    of_host += DOWNLOAD_VARIABLES
+    of_host += [*DOWNLOAD_VARIABLES, *own]
     return {WORKER_VARIABLE: json.dumps({"argv": argv, "of_host": of_host})}
 
 

@@ -1,7 +1,8 @@
-"""Compares what a job's program depends on in the script and in a worker, which imports it without its main block.
+"""Compares what a program depends on in the script and in a worker, which imports it without its main block.
 
 A snapshot has a digest of each global, environment variable and project file that some code names, directly or through
 the user's other code. A worker declines a task whose snapshot differs from its own, and the script then runs it itself.
+Outside a job, one local worker is asked beforehand (`meshnode.node.features.script_check`), and files are left out.
 """
 
 from __future__ import annotations
@@ -26,9 +27,10 @@ from meshnode.programs.app_import import MAIN_AGAIN
 from meshnode.programs.isolation.program_copies import is_user_module
 from meshnode.programs.referenced_globals import names_in
 
-#: Set in a job's workers, as JSON: the script's `argv`, and `of_host`, the variables in which hosts may differ.
+#: Set in a script's workers, as JSON: a job's `argv`, and `of_host`, the variables in which hosts may differ.
 WORKER_VARIABLE = "_MESHNODE_JOB_WORKER"
-SETTINGS = "settings"  # a subject, like "program NAME" and "metric NAME"
+SETTINGS = "settings"
+TOOLS = "tools"  # subjects, like "program NAME" and "metric NAME"
 BULK_ITEMS = 1000
 LIBRARY_DEPTH = 3  # how far the objects of libraries are followed
 
@@ -48,9 +50,9 @@ def adopt_arguments() -> None:
 
 
 def record_import(app: App) -> None:
-    """In a job's worker, take the snapshots before any task has changed something."""
+    """In a script's worker, take the snapshots before any task has changed something."""
     if _worker_settings():
-        _at_import.update(snapshots(app, app.programs))
+        _at_import.update(snapshots(app, app.programs) | {TOOLS: snapshot(app, TOOLS)})
 
 
 def snapshots(app: App, programs: Iterable[str]) -> dict[str, Snapshot]:
@@ -60,18 +62,23 @@ def snapshots(app: App, programs: Iterable[str]) -> dict[str, Snapshot]:
 
 
 def require_same(app: App, subject: str, wanted: Snapshot | None) -> None:
-    """In a job's worker, raise UnknownMethod unless each of the script's values is or once was the one here."""
-    if wanted is None or (own := _at_import.get(subject)) is None or own == wanted:
-        return
+    """Raise UnknownMethod if there is a `difference`."""
+    if wanted is not None and (found := difference(app, subject, wanted)):
+        raise UnknownMethod(found)
+
+
+def difference(app: App, subject: str, wanted: Snapshot) -> str:
+    """In a script's worker, name a value of the script that neither is nor once was the one here, or return ""."""
+    if (own := _at_import.get(subject)) is None or own == wanted:
+        return ""
     of_host = {f"the environment variable {name}" for name in _worker_settings()["of_host"]}
     current = functools.cache(lambda: snapshot(app, subject))  # a builder may have set globals
     for name in sorted((own.keys() | wanted.keys()) - of_host):
         if (digest := wanted.get(name)) != own.get(name) and (subject, name, digest) not in _accepted:
             if digest != current().get(name):
-                raise UnknownMethod(
-                    f"{name} differs on the workers, which skip the script's main block; set it outside"
-                )
+                return f"{name} differs on the workers, which skip the script's main block; set it outside"
             _accepted.add((subject, name, digest))
+    return ""
 
 
 def snapshot(app: App, subject: str) -> Snapshot:
@@ -84,6 +91,8 @@ def snapshot(app: App, subject: str) -> Snapshot:
         given = {one: settings.get(one) for one in ("adapter", "rm", *(() if app.lm_builder else ("lm",)))}
         return walk.run({f"dspy.settings.{one}": value for one, value in given.items() if value is not None})
     tools, modules = [one.function for one in app.tools.values()], [one.modules for one in app.variables.values()]
+    if subject == TOOLS:
+        return walk.run({"a tool": tools})
     return walk.run({f"the {subject}": start if kind == "metric" else [start, app.lm_builder, tools, modules]})
 
 
@@ -92,7 +101,8 @@ class _Walk:
 
     def __init__(self, package: str) -> None:
         self._package = package
-        self._folder = os.path.realpath(os.environ.get("_MESHNODE_JOB_FOLDER", "."))
+        folder = os.environ.get("_MESHNODE_JOB_FOLDER")
+        self._folder = os.path.realpath(folder) if folder else ""  # a walk of "" finds no file
         gateway = os.environ.get("_MESHNODE_JOB_GATEWAY", "").split("/")[2:]  # its address and key
         self._own_strings = [self._folder, *gateway, MAIN_AGAIN, "__main__"]
         self._pending: dict[str, Any] = {}
@@ -105,7 +115,7 @@ class _Walk:
             name, value = self._pending.popitem()
             if name not in found:
                 found[name] = self._digest(value)
-        for name in self._strings & os.environ.keys():
+        for name in self._strings & set(os.environ):  # a lookup would fail for a lone surrogate
             found[f"the environment variable {name}"] = self._digest(os.environ[name])
         if self._names & {"argv", "parse_args", "parse_known_args"}:
             found["the command line"] = self._digest(sys.argv[1:])

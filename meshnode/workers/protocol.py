@@ -23,6 +23,8 @@ from meshnode.usage import Use
 MAX_ATTEMPTS = 3
 #: Internal environment variable with the digest of the pushed files that a worker runs from.
 FILES_VARIABLE = "_MESHNODE_APP_FILES"
+#: The name of a `RunTool` that compares a script's snapshot with the worker. No tool of an app can have it.
+COMPARE_WITH_SCRIPT = "(compare with the script)"
 
 
 class Task(msgspec.Struct, array_like=True, frozen=True, kw_only=True):

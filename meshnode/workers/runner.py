@@ -35,6 +35,7 @@ from meshnode.workers.output_capture import log_context
 from meshnode.workers.program_builder import Program, Programs
 from meshnode.workers.program_session import ProgramSession, Tools
 from meshnode.workers.protocol import (
+    COMPARE_WITH_SCRIPT,
     Built,
     Cancel,
     Declined,
@@ -59,6 +60,7 @@ from meshnode.workers.task_setup import (
     Scored,
     TaskRecorder,
     build_program,
+    compare_with_script,
     prepare,
     ready_program,
     score_batch,
@@ -190,6 +192,9 @@ class Runner:
 
     def _run_tool(self, message: RunTool) -> None:
         running = self._running[message.job] = _Running(message.job, message)
+        if message.name == COMPARE_WITH_SCRIPT:
+            self._start_tool(running, partial(compare_with_script, self._app, self._programs, **unpack(message.args)))
+            return
         tool = self._app.tools.get(message.name)
         try:
             if tool is None:
@@ -201,11 +206,14 @@ class Runner:
             running.outcome = Declined(message.job, to_fault(error))
             self._finish(running)
             return
+        self._start_tool(running, partial(tool.function, **args), is_async=tool.is_async)
+
+    def _start_tool(self, running: _Running, call: Callable[[], Any], *, is_async: bool = False) -> None:
         self._arm(running)
-        if tool.is_async:
-            running.task = self._loop.create_task(self._tool_async(running, partial(tool.function, **args)))
+        if is_async:
+            running.task = self._loop.create_task(self._tool_async(running, call))
         else:
-            work = partial(self._tool_sync, running, partial(tool.function, **args))
+            work = partial(self._tool_sync, running, call)
             running.thread = self._tool_threads.submit(work, partial(self._hand_over, running))
 
     def _begin(self, running: _Running) -> None:

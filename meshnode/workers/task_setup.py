@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
 from functools import partial
 from types import MappingProxyType
 from typing import Any, TypeAlias
@@ -12,7 +13,7 @@ from typing import Any, TypeAlias
 from meshnode.account import AccountRecorder, recorded_steps, start_scoring
 from meshnode.core.run_warnings import RunWarnings, active_warnings
 from meshnode.core.serialization import unpack
-from meshnode.errors import InvalidInput
+from meshnode.errors import InvalidInput, MeshError
 from meshnode.programs import script_state
 from meshnode.programs.app import App
 from meshnode.programs.isolation.random_generators import copied_generators, has_drawn
@@ -48,6 +49,15 @@ def ready_program(app: App, programs: Programs, task: Task) -> Program | None:
     if task.options is not None and (packed := task.options.prediction) is not None:
         return Program(task.program, lambda _inputs: programs.typing_of(task.program)(unpack(packed)))
     return None if task.options is not None and task.options.rebuild else programs.built(task.program, task.state)
+
+
+def compare_with_script(app: App, programs: Programs, subject: str, wanted: script_state.Snapshot) -> str:
+    """Return the `script_state.difference` of a subject. Blocks."""
+    kind, _, name = subject.partition(" ")
+    if kind == "program" and script_state.difference(app, subject, wanted):
+        with suppress(MeshError):
+            programs.build(name, None)  # the builder may set globals, and the script may have called it
+    return script_state.difference(app, subject, wanted)
 
 
 def _inspect(app: App, programs: Programs, task: Task, inputs: Mapping[str, Any]) -> dict[str, Any]:

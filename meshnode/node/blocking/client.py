@@ -425,7 +425,11 @@ class BlockingMesh:
     def _linked(self) -> Link:
         if self._link is None:
             self._link = self._dspy("link").Link(
-                self._node._app_mesh, self._node.app, self._submit, timeout_s=self._node.config.task_timeout_s
+                self._node._app_mesh,
+                self._node.app,
+                self._submit,
+                timeout_s=self._node.config.task_timeout_s,
+                compare=self._node._running().work.script_check.compare,
             )
         return self._link
 

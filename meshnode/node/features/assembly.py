@@ -61,14 +61,17 @@ class Assembly:
         self.config, self.identity, self.mesh = core.config, core.identity, core.mesh
         self.dispatch, self.spans, self.stack = core.dispatch, core.spans, core.stack
 
-    async def make(self) -> NodeComponents:
-        """Build all components, ready to join. Call once. Raises ConfigError or AppError."""
+    async def make(self, *, has_script: bool) -> NodeComponents:
+        """Build all components, ready to join. Call once. Raises ConfigError or AppError.
+
+        has_script: a script has passed the app, and may change its globals.
+        """
         refuse_while_loading("start a node")
         config = self.config
         if self.app is not None:
             for name, handler in self.app.handlers.items():
                 self.dispatch.serve_user(name, handler)
-        work = TaskService(self.app, config, self.mesh, self.spans)
+        work = TaskService(self.app, config, self.mesh, self.spans, self.app if has_script else None)
         declared = self.app.variables if self.app is not None else {}
         core = await self.core.make(self._profile(work.programs), declared, self.http.tls if self.http else None)
         membership = core.membership

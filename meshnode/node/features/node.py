@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import AsyncIterator, Iterable, Mapping
+from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING, Any, Unpack, cast
 
@@ -26,10 +26,12 @@ from meshnode.errors import Closed, InvalidInput
 from meshnode.evaluation.active_runs import ActiveEvaluations
 from meshnode.evaluation.coordinator import run_evaluation
 from meshnode.evaluation.dataset import Examples, with_encoding
+from meshnode.evaluation.metrics.results import Metrics, as_list
 from meshnode.evaluation.options import EvaluateOptions
 from meshnode.evaluation.pinning import Pins
 from meshnode.evaluation.request import evaluation_request
 from meshnode.evaluation.scheduler.code_view import view_for, view_with_tags
+from meshnode.evaluation.scheduler.node_tracker import Distributed
 from meshnode.evaluation.variant_race import race_variants
 from meshnode.jobs.sizes import job_sizes
 from meshnode.mesh import Mesh
@@ -104,11 +106,17 @@ class Node(CoreNode):
         super().__init__(config, identity=identity)
         self.app = None if isinstance(app, str) else app
         self._location = app if isinstance(app, str) else self.config.app
+        self._has_script = app is not None
         self.token = node_token(self.config.token_file)
         register_secret(self.token)
         self._http = NodeHttp(self.config) if self.config.http else None
         self.shared_key = None if self._http is None else self._http.shared_key
-        self.programs = Programs(self.mesh, lambda: self.app, lambda name: task_timeout(self.app, self.config, name))
+        self.programs = Programs(
+            self.mesh,
+            lambda: self.app,
+            lambda name: task_timeout(self.app, self.config, name),
+            lambda name, distributed: self._script_view([name], (), distributed),
+        )
         self.active_evaluations = ActiveEvaluations()
         self._job_code: RunCode | None = None
         self._job_tags: dict[str, str] = {}
@@ -118,7 +126,8 @@ class Node(CoreNode):
     async def _assemble(self, core: CoreAssembly) -> None:
         if self.app is None and (location := self._location or pushed_location(self.config)) is not None:
             await self._load_app(location)
-        self._parts = await Assembly(core, self.app, self._http, self, self._selection_scope).make()
+        assembly = Assembly(core, self.app, self._http, self, self._selection_scope)
+        self._parts = await assembly.make(has_script=self._has_script)
         self._lifetime.attach(self.models.lifetime)
         MeshRuns(self, "peer").serve()
         self.active_evaluations.publish(self.mesh.live)
@@ -257,7 +266,7 @@ class Node(CoreNode):
         examples = with_encoding(examples, options.get("encoding"))
         with self.active_evaluations.watch(program, request.on_progress) as note:
             request = replace(request, on_progress=note)
-            async with self._run_scope("evaluate", program) as mesh:
+            async with self._run_scope("evaluate", program, request.metric, request.distributed) as mesh:
                 return await run_evaluation(mesh, program, examples, request, Pins(self.mesh, self.variables))
 
     async def race(
@@ -273,7 +282,8 @@ class Node(CoreNode):
         given = {label: await self._completed(program, {**options, **own}) for label, own in variants.items()}
         requests = {label: evaluation_request(program, one) for label, one in given.items()}
         examples = with_encoding(examples, options.get("encoding"))
-        async with self._run_scope("race", program) as mesh:
+        metrics = [metric for one in requests.values() for metric in as_list(one.metric)]
+        async with self._run_scope("race", program, metrics, options.get("distributed", "auto")) as mesh:
             pins = Pins(self.mesh, self.variables)
             return await race_variants(mesh, program, examples, requests, pins, on_progress)
 
@@ -296,7 +306,7 @@ class Node(CoreNode):
         examples = with_encoding(examples, options.get("encoding"))
         with self.active_evaluations.watch(program, request.on_progress, OPTIMIZATION) as note:
             request = replace(request, on_progress=note)
-            async with self._run_scope("optimize", program) as mesh:
+            async with self._run_scope("optimize", program, request.metric, request.distributed) as mesh:
                 pins = Pins(self.mesh, self.variables)
                 return await run_optimization(mesh, program, examples, request, pins, self.models.ask)
 
@@ -307,9 +317,16 @@ class Node(CoreNode):
                 f"the pipeline is a {type(pipeline).__name__}; give a meshnode.pipelines.Pipeline, or call a single "
                 "program by `ecosystems.call`"
             )
-        mesh = self._view(None, ())
+        programs = [step.run for step in pipeline.steps.values() if isinstance(step.run, str)]
         async with self._lifetime.guard():
+            mesh = await self._script_view(programs, (), options.get("distributed", "auto")) or self._view(None, ())
             return await pipeline.run(mesh, inputs, **{"span": lambda name, _: within(self.spans, name), **options})
+
+    async def _script_view(self, programs: Sequence[str], metric: Metrics, distributed: Distributed) -> Mesh | None:
+        """See `ScriptCheck.view`. The owner of a detached run has no say in its globals."""
+        if not self._has_script or current_run().wind_down is not None:
+            return None
+        return await self._running().work.script_check.view(programs, as_list(metric), distributed)
 
     @property
     def _app_mesh(self) -> Mesh:
@@ -319,11 +336,13 @@ class Node(CoreNode):
     def _view(self, code: RunCode | None, programs: Iterable[str]) -> Mesh:
         return view_with_tags(view_for(self.mesh, code, programs), self._job_tags)
 
-    async def _mesh_for_run(self, program: str) -> Mesh:
+    async def _mesh_for_run(self, program: str, metric: Metrics, distributed: Distributed) -> Mesh:
         """Return the view of the mesh in which a run keeps the code that it starts with."""
         if self._job_code is not None and self.app is not None and program in self.app.offered:
             taken = pack(await asyncio.to_thread(snapshots, self.app, [program]))
             return self._view(replace(self._job_code, snapshots=taken), self.app.offered)
+        if (view := await self._script_view([program], metric, distributed)) is not None:
+            return view
         return self._view(current_run().code or await deployed_code(self.mesh, program), [program])
 
     async def _completed(self, program: str, given: Mapping[str, Any]) -> dict[str, Any]:
@@ -338,20 +357,25 @@ class Node(CoreNode):
         options = await self._completed(program, {**given, "runs": given.get("store")})
         del options["runs"]  # a selection's argument of that name is a number
         with run_context(job=JobSelections(self.mesh, self.app) if self._payer.job else None):
-            async with self._run_scope("select", program) as mesh:
+            async with self._run_scope("select", program, given["metric"], "auto") as mesh:
                 yield mesh, options
 
     @asynccontextmanager
-    async def _run_scope(self, operation: str, program: str) -> AsyncIterator[Mesh]:
+    async def _run_scope(
+        self, operation: str, program: str, metric: Metrics, distributed: Distributed
+    ) -> AsyncIterator[Mesh]:
         with (
             within(self.spans, f"{operation} {program}"),
             self._failed_writes.active(),
             runs_in_mesh(self.mesh_id),
-            run_context(job_sizes=job_sizes() if self._payer.job else None),
+            run_context(
+                job_sizes=job_sizes() if self._payer.job else None,
+                app_metrics=() if self.app is None else self.app.metrics,
+            ),
             self._running().slots.scheduling(program),
         ):
             async with self._lifetime.guard():
-                yield await self._mesh_for_run(program)
+                yield await self._mesh_for_run(program, metric, distributed)
 
     def _running(self) -> NodeComponents:
         return cast("NodeComponents", super()._running())

@@ -31,8 +31,10 @@ from meshnode.models.worker_socket import SOCKET_VARIABLE
 from meshnode.node.features.code_pools import Workers
 from meshnode.node.features.job_client import is_in_job
 from meshnode.node.features.run_workers import RunWorkers
+from meshnode.node.features.script_check import ScriptCheck
 from meshnode.programs.app import App
 from meshnode.programs.roles import Group
+from meshnode.programs.script_state import TOOLS
 from meshnode.programs.tasks.lanes import lane_suffix
 from meshnode.programs.tasks.model_requests import task_requests
 from meshnode.programs.tasks.observation import applying_cache_option
@@ -57,9 +59,14 @@ log = get_logger("meshnode.tasks")
 
 
 class TaskService:
-    """Owns a node's worker pool. A client starts one lazily, when it first runs a task itself."""
+    """Owns a node's worker pool. A client starts one lazily, when it first runs a task itself.
 
-    def __init__(self, app: App | None, config: Config, mesh: Mesh, spans: SpanRecorder | None) -> None:
+    script_app: the app, if a script has passed it, and so may change its globals.
+    """
+
+    def __init__(
+        self, app: App | None, config: Config, mesh: Mesh, spans: SpanRecorder | None, script_app: App | None = None
+    ) -> None:
         self._app = app
         self._config = config
         self._spans = spans
@@ -105,6 +112,10 @@ class TaskService:
         mesh.serve(HasDelayedTasks, self._has_delayed_tasks)
         self._offers = config.role == "node" and app is not None and config.workers > 0
         self.workers = config.workers  # the target count
+        self._script_app = script_app
+        self._is_reloaded = False
+        self._importer: asyncio.Task[Workers] | None = None  # a process to compare with, if the pool has only threads
+        self.script_check = ScriptCheck(mesh, script_app, self._importing_pool, config.workers)
 
     @property
     def programs(self) -> tuple[str, ...]:
@@ -128,6 +139,8 @@ class TaskService:
         self._run_workers.environment = environment
         if is_in_job():
             self._environment = {**environment, **worker_variables(sys.argv)}
+        elif self._script_app is not None:
+            self._environment = {**environment, **worker_variables((), environment)}
         if models is not None:
             self._run_workers.gateways = WorkerGateways(self._mesh, models, self._extend_timeouts)
             models.job_backend = self._run_workers.gateways.backend_for
@@ -173,6 +186,7 @@ class TaskService:
             )
         pool = self._pool or await self._started()
         await pool.reload()
+        self._is_reloaded = True
         return Reloaded(pool.version, sorted(pool.programs()))
 
     async def _load_from(self, folder: Path | None) -> Reloaded:
@@ -277,6 +291,8 @@ class TaskService:
         """Run one task. See `RunTask` for errors."""
         if message.run_id:
             note_budget(self._mesh, message.run_id, message.has_budget)
+        if message.code is not None and message.code.in_script:
+            return await self._run_own_app(await self._fallback_pool(), message, caller)
         if message.code is not None:
             beside = self._run_workers.select(message.code, message.run_id, caller.peer, self._folder, self._pool)
             if beside is not None:
@@ -306,7 +322,6 @@ class TaskService:
             if is_new_warning(warning := f"{message.program} runs in the script's own process: {error}"):
                 log.warning(warning)
         # Only threads see what the main block of the job's script has set up.
-        os.environ[SOCKET_VARIABLE] = self._environment[SOCKET_VARIABLE]  # for `session.models`
         return await self._run_own_app(await self._fallback_pool(), message, caller)
 
     async def _run_own_app(self, pool: WorkerPool, message: RunTask, caller: Caller) -> TaskReply:
@@ -385,6 +400,17 @@ class TaskService:
             getattr(metric, "__module__", None) == "__main__" and not is_script
         )
 
+    async def _importing_pool(self) -> WorkerPool | None:
+        """Return worker processes that have imported the script's app; None after a push or a reload."""
+        if self._is_reloaded or self._folder is not None or self._app is None:
+            return None
+        if not self._runs_own:
+            return self._pool or await self._started()
+        if self._importer is None:
+            host = ProcessHost(self._app.location or "", self._environment)
+            self._importer = asyncio.get_running_loop().create_task(self._start_workers(self._app, host, workers=1))
+        return (await asyncio.shield(self._importer)).pool
+
     async def _fallback_pool(self) -> WorkerPool:
         """Return the fallback thread pool, for declarations that worker processes cannot import."""
         if self._own is None:
@@ -393,6 +419,8 @@ class TaskService:
 
     async def _open_fallback_pool(self) -> WorkerPool:
         assert self._app is not None, "it has the program"
+        if SOCKET_VARIABLE in self._environment:
+            os.environ[SOCKET_VARIABLE] = self._environment[SOCKET_VARIABLE]  # for `session.models`
         pool = ThreadPool(self._app, threads=self._config.worker_threads, on_tool_call=self._tools.route)
         await pool.start()
         if self._variables is not None:
@@ -410,8 +438,12 @@ class TaskService:
         if self._runs_own:
             live[name].check(args)  # reject invalid arguments without using a worker
         pool = self._pool or await self._started()
-        if self._pushing is not None:
-            await self._pushing.prepare(after, is_required=False)
+        pushing = self._pushing
+        if not self._runs_own and await self.script_check.difference(TOOLS):
+            pool = await self._fallback_pool()
+            pushing = self._pushing_beside
+        if pushing is not None:
+            await pushing.prepare(after, is_required=False)
         with within(self._spans, f"tool {name}"):
             return await pool.call_tool(name, args, timeout_s=timeout_s)
 
@@ -468,8 +500,13 @@ class TaskService:
             if pushing is not None:
                 pushing.stop()
         if self._own is not None:
+            if os.environ.get(SOCKET_VARIABLE) == self._environment.get(SOCKET_VARIABLE):
+                os.environ.pop(SOCKET_VARIABLE, None)
             with suppress(MeshError):  # the startup failure was already reported
                 await (await self._own).close()
+        if self._importer is not None:
+            with suppress(MeshError):
+                await (await self._importer).close()
         for task in (self._starting, self._resizing):
             if task is not None:
                 task.cancel()
@@ -496,7 +533,7 @@ class TaskService:
     async def _start_beside(self, host: ProcessHost) -> Workers:
         return await self._start_workers(App(), host)
 
-    async def _start_workers(self, app: App, host: ProcessHost | None) -> Workers:
+    async def _start_workers(self, app: App, host: ProcessHost | None, workers: int = 0) -> Workers:
         async def on_tool_call(name: str, args: dict[str, Any], task: Task) -> Any:
             # A node's tools are those of its current app, so other code uses its own unless a client owns the session.
             if pool is self._pool or self._is_client(task.caller):
@@ -506,7 +543,7 @@ class TaskService:
         memory_mb = self._config.worker_memory_mb
         pool = WorkerPool(
             app,
-            workers=self.workers,
+            workers=workers or self.workers,
             threads=self._config.worker_threads,
             limits=Limits(memory_limit_bytes=memory_mb * 2**20 if memory_mb else None),
             on_tool_call=on_tool_call,

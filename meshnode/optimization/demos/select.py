@@ -159,7 +159,7 @@ class Demos:
     async def _select(
         self, program: str, train: Examples, given: Mapping[str, Any], options: Mapping[str, Any], started: float
     ) -> Selection:
-        async with self._scope(program, options) as (mesh, completed):
+        async with self._scope(program, {**options, "metric": given["metric"]}) as (mesh, completed):
             arguments = await with_promoted_base(mesh, program, {**given, **completed})
             request = await with_stored_budget(selection_request(program, arguments))
             train = with_encoding(train, options.get("encoding"))

@@ -20,8 +20,8 @@ class RunCode(msgspec.Struct, frozen=True, omit_defaults=True):
     accept pushes and offered the program.
 
     For a job: epoch: that of its attempt. argv: the script's. snapshots: packed; see `meshnode.programs.script_state`.
-
     labels: the option of its metrics that have none, given on resuming because the code cannot be edited.
+    in_script: only the caller's threads may run the tasks, because its script has changed what they read.
     """
 
     app: str = ""
@@ -34,6 +34,7 @@ class RunCode(msgspec.Struct, frozen=True, omit_defaults=True):
     argv: tuple[str, ...] = ()
     snapshots: bytes = b""
     labels: Labels | None = None
+    in_script: bool = False
 
     @property
     def is_shipped(self) -> bool:
