@@ -157,11 +157,13 @@ class _Walk:
             with suppress(TypeError, ValueError):
                 return json.dumps(value)
         module = type(value).__module__
+        if _OPAQUE.match(module):  # not even its class counts, since a worker has its own loggers and streams
+            return "opaque"
         if module != "builtins" and not self._is_users(module) and not isinstance(value, type | Mapping):
             depth -= 1
         if depth >= 0 and not isinstance(value, tuple | frozenset):  # Python shares equal constants at will
             seen[id(value)] = len(seen), value
-        parts = () if depth < 0 or _OPAQUE.match(module) else self._parts(value)
+        parts = () if depth < 0 else self._parts(value)
         texts = [self._describe(part, seen, depth) for part in parts]
         return f"{type(value).__name__}({','.join(sorted(texts) if isinstance(value, set | frozenset) else texts)})"
 

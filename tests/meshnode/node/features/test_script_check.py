@@ -14,11 +14,13 @@ from meshnode.programs.app_import import MAIN_AGAIN
 from tests.support.waiting import until
 
 APP = """
-import os, meshnode
+import logging, os, meshnode
 app = meshnode.App()
+log = logging.getLogger(__name__)
 THRESHOLD, WANTED, UNIT, TABLE = 0, "high", "m", None
 
 def grade(inputs, state=None):
+    log.debug("grading")
     return {"answer": "high" if inputs["points"] >= THRESHOLD else "low", "pid": os.getpid()}
 
 app.program("grade")(lambda: grade)
