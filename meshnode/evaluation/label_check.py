@@ -1,6 +1,8 @@
-"""Refuses a run before it starts, if a metric lacks the option `labels` and a label has another typed form.
+"""Refuses a run before it starts, if a metric could misread its labels.
 
-Only a worker knows the types, so it gets the examples. Where none responds, each row is still checked as it runs.
+A user's metric could if it lacks the option `labels`, and a label has another typed form. Only a worker knows the
+types, so it gets the examples. Where none responds, each row is still checked as it runs. For the built-in metrics, see
+`metrics.ambiguous_labels`.
 """
 
 from __future__ import annotations
@@ -23,6 +25,7 @@ from meshnode.evaluation.dataset import (
     serializable,
 )
 from meshnode.evaluation.metrics import is_built_in
+from meshnode.evaluation.metrics.ambiguous_labels import with_checked_labels
 from meshnode.evaluation.metrics.arguments import is_users
 from meshnode.evaluation.metrics.results import Metrics, as_list
 from meshnode.evaluation.options import NO_METRIC
@@ -42,14 +45,23 @@ MIN_RETRY_S = 0.05
 
 
 async def precheck_labels(
-    mesh: Mesh, program: str, examples: Examples, metric: Metrics, request: RunRequest, state: bytes | None = None
+    mesh: Mesh,
+    program: str,
+    examples: Examples,
+    metric: Metrics,
+    request: RunRequest,
+    state: bytes | None = None,
+    *,
+    may_have_types: bool = True,
 ) -> Examples:
     """Return the examples to run: a copy, if the check has used them up. Raises InvalidInput."""
-    check = _LabelCheck(mesh, program, metric, split_model(state)[0])
-    if not await check.find_node(request):
-        return examples
     limit = request.limit if isinstance(request, EvaluationRequest) else None
     has_predictions = isinstance(request, EvaluationRequest) and request.predictions
+    if not (isinstance(request.run, str) or has_predictions):
+        examples = await with_checked_labels(mesh, program, metric, examples, limit)
+    check = _LabelCheck(mesh, program, metric, split_model(state)[0])
+    if not (may_have_types and await check.find_node(request)):
+        return examples
     copies = None if can_be_read_again(examples) else SpillBuffer[Any](_pack_copy, unpack)
     packed: list[bytes] = []
     size_bytes = 0

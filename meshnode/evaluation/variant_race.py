@@ -16,7 +16,6 @@ from meshnode.evaluation.batched import BatchedEvaluation
 from meshnode.evaluation.coordinator import Settings
 from meshnode.evaluation.dataset import Examples, as_mapping, batches
 from meshnode.evaluation.label_check import precheck_labels
-from meshnode.evaluation.metrics.label_check import with_checked_labels
 from meshnode.evaluation.pinning import PINNED, Pins
 from meshnode.evaluation.race_runner import RaceRunner, slots_for
 from meshnode.evaluation.racing import Race, shuffled
@@ -56,7 +55,6 @@ async def race_variants(
     read = [example async for batch in batches(examples, first.limit) for example in batch]
     if not (data := [as_mapping(example, index) for index, example in enumerate(read)]):
         raise InvalidInput("the data set is empty; give at least one example")
-    await with_checked_labels(mesh, program, first.metric, data)
     warnings = {label: RunWarnings(log.warning, active_warnings.get()) for label in requests}
     prepared = {}
     for label, request in requests.items():

@@ -118,14 +118,16 @@ def test_no_canary_leaves_the_host_that_owns_it(cluster, provider):
         for node in (peer, owner):
             assert f"leaked {HIDDEN}" in request(node, "/call", {"method": "handler", "to": "owner"})
         data = folder / "data.csv"
-        data.write_text("question,answer\nprogram,x\ntool,x\nmodel,x\nmetric,x\n")
+        data.write_text("question,answer\nmodel,x\n")
+        assert f"rejected {HIDDEN}" in run("eval", "leaky", str(data), "--metric=metric", "--node=peer")
+        data.write_text("question,answer\nprogram,x\ntool,x\nmetric,x\n")
         assert f"leaked {HIDDEN}" in run("eval", "unbuildable", str(data), "--metric=exact", "--node=peer")
         for name, leaks in (("peer", 2), ("owner", 3)):  # a tool runs on the node that starts the evaluation
             reports = f"--out={folder}/{name}.csv", f"--junit={folder}/{name}.xml"
             output = run("eval", "leaky", str(data), "--metric=metric", f"--node={name}", *reports)
             assert (folder / f"{name}.csv").exists(), output
             rows = (folder / f"{name}.csv").read_text()
-            assert (rows.count(f"leaked {HIDDEN}"), rows.count(f"rejected {HIDDEN}")) == (leaks, 1), rows
+            assert rows.count(f"leaked {HIDDEN}") == leaks, rows
         assert "peer runs version" in run("app", "push", str(project), "--node=owner")
         for node in (peer, owner):
             assert HIDDEN in request(node, "/data/runs/last/rows?at=0&whole")

@@ -21,7 +21,6 @@ from tests.support.waiting import wait_until
 
 APP = "tests.e2e.warnings_app:app"
 DATA = "repeats the header"
-BUDGET = "the budget cannot cover"
 TASK = "the task has a doubt"
 PROGRAM_KINDS = {
     "eval": "eval qa {data} --metric exact",
@@ -84,8 +83,8 @@ def test_a_program_run_from_the_command_line(mesh, name, kind, flags, tmp_path):
         flags += " --out rows.csv"
     line = PROGRAM_KINDS[kind].format(data=mesh.folder / "data.csv")
     started = output(mesh, f"{line} --budget-usd 1 --name {name} {flags}", tmp_path)
-    assert_once(started, [DATA, BUDGET] if is_detached else [DATA, BUDGET, TASK])
-    assert_every_reader(mesh, name, [DATA, BUDGET, TASK], is_detached=is_detached)
+    assert_once(started, [DATA] if is_detached else [DATA, TASK])
+    assert_every_reader(mesh, name, [DATA, TASK], is_detached=is_detached)
 
 
 def test_program_runs_from_python(mesh, name):
@@ -94,11 +93,11 @@ def test_program_runs_from_python(mesh, name):
         for method, options in {"evaluate": {}, "optimize": {"max_trials": 2}, "select_demos": {"k": 1}}.items():
             attached = client.demos.select if method == "select_demos" else getattr(client, method)
             with pytest.warns(DataWarning):
-                assert_once(attached("qa", data, budget_usd=1, **options).warnings, [DATA, BUDGET, TASK])
+                assert_once(attached("qa", data, budget_usd=1, **options).warnings, [DATA, TASK])
             with pytest.warns(DataWarning):
                 handle = getattr(client.detached, method)("qa", data, budget_usd=1, **options)
-            assert_once(handle.progress().warnings, [DATA, BUDGET])
-            assert_once(handle.wait().warnings, [DATA, BUDGET, TASK])
+            assert_once(handle.progress().warnings, [DATA])
+            assert_once(handle.wait().warnings, [DATA, TASK])
 
 
 @pytest.mark.parametrize("flags", ["", f"--app {APP}"])
@@ -165,24 +164,14 @@ def test_warnings_come_before_the_end_and_outlast_a_resume(mesh, name, tmp_path)
         words = f"{line} --budget-usd 1 --name {name}".split()
         process = COMMANDS.start(*words, out=file, err=file, env=mesh.environment, cwd=ROOT)
     try:
-        wait_until(lambda: BUDGET in log.read_text() and TASK in log.read_text(), "the warnings")
+        wait_until(lambda: TASK in log.read_text(), "the warning")
     finally:
         process.kill()
         process.wait(PATIENCE_S)
     wait_until(lambda: mesh.json("runs", "status", name)["status"] != "running", "the run to stop")
     (tmp_path / "gate").touch()
-    assert_once(output(mesh, f"{line} --resume {name} --budget-usd 1"), [BUDGET, TASK, "had no effect"])
-    again = output(mesh, f"{line} --resume {name}")
-    assert_once(again, [BUDGET, TASK])
-    assert "had no effect" not in str(again), "that was about the earlier outcome"
-
-
-def test_a_budget_that_is_added_later_is_checked(mesh, name, tmp_path):
-    output(mesh, f"eval qa {gated_data(tmp_path)} --metric exact --detach --name {name}")
-    output(mesh, f"runs pause {name}")
-    output(mesh, f"runs resume {name} --budget-usd 1")
-    (tmp_path / "gate").touch()
-    assert_once(output(mesh, f"runs wait {name}"), [BUDGET])
+    for _ in range(2):  # the second warning is about the outcome, so each resume finds it again
+        assert_once(output(mesh, f"{line} --resume {name}"), [TASK, "had no effect"])
 
 
 @pytest.mark.slow
@@ -193,4 +182,4 @@ def test_warnings_outlast_a_takeover(cluster, tmp_path):
     nodes[cluster.json("runs", "status", "moved")["owner"]].kill()
     (tmp_path / "gate").touch()
     for command in ("wait", "status", "show"):
-        assert_once(output(cluster, f"runs {command} moved"), [BUDGET, TASK])
+        assert_once(output(cluster, f"runs {command} moved"), [TASK])

@@ -9,7 +9,11 @@ import pytest
 from tests.e2e.conftest import Cluster
 
 APP = "tests.meshnode.workers.plain_python:app"
-VARIABLE, GENERATOR, BUDGET = "module-level variable `bookings`", "random generator", "the budget cannot cover"
+VARIABLE, GENERATOR, BUDGET = (
+    "module-level variable `bookings`",
+    "random generator",
+    "error: a budget applies, but cannot cover",
+)
 
 
 @pytest.mark.slow

@@ -115,7 +115,7 @@ def precheck_files(
 ) -> CheckedDataset:
     """Read the files once up front, to report a bad line or label early. further: metrics. Raises InvalidInput."""
     from meshnode.evaluation.datasets import read_examples
-    from meshnode.evaluation.metrics.label_check import check_labels, label_checks
+    from meshnode.evaluation.metrics.ambiguous_labels import check_labels, label_checks
     from meshnode.evaluation.metrics.precheck import SAMPLE_SIZE
 
     _show_warnings()

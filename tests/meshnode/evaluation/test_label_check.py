@@ -4,7 +4,7 @@ import pytest
 
 from meshnode.cli.common.dataset_options import precheck_files
 from meshnode.errors import InvalidInput
-from meshnode.evaluation.metrics.label_check import check_labels, label_checks
+from meshnode.evaluation.metrics.ambiguous_labels import check_labels, label_checks
 from meshnode.node.core import listeners
 from meshnode.programs.app import load_app
 
