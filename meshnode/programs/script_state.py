@@ -10,16 +10,18 @@ from __future__ import annotations
 import dis
 import functools
 import json
+import operator
 import os
 import re
 import sys
+import time
 import types
 from collections import deque
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from hashlib import blake2b, file_digest
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import Any, NamedTuple, TypeAlias
 
 from meshnode.errors import UnknownMethod
 from meshnode.programs.app import App
@@ -32,6 +34,8 @@ WORKER_VARIABLE = "_MESHNODE_JOB_WORKER"
 SETTINGS = "settings"
 TOOLS = "tools"  # subjects, like "program NAME" and "metric NAME"
 BULK_ITEMS = 1000
+SLOW_BULK_S = 0.02  # a collection that takes longer to read is not read for every call
+BULK_SHARE = 0.01  # of the time, to read it again
 LIBRARY_DEPTH = 3  # how far the objects of libraries are followed
 
 #: Digests, by the description of what they cover.
@@ -42,6 +46,19 @@ _VOLATILE = frozenset({"history", "stage"})  # DSPy's records of calls, and its 
 _READS_FILES = re.compile(r"open|read_\w+|listdir|r?glob|iterdir")
 _at_import: dict[str, Snapshot] = {}
 _accepted: set[tuple[str, str, bytes | None]] = set()
+
+
+class _Bulk(NamedTuple):
+    """The digest of a large collection. pending: the code that it refers to. until: when calls stop reusing it."""
+
+    value: Any
+    length: int
+    digest: str
+    pending: dict[str, Any]
+    until: float
+
+
+_slow_bulk: dict[int, _Bulk] = {}
 
 
 def adopt_arguments() -> None:
@@ -81,8 +98,14 @@ def difference(app: App, subject: str, wanted: Snapshot) -> str:
     return ""
 
 
-def snapshot(app: App, subject: str) -> Snapshot:
-    """Return this process's snapshot of one subject. Blocks."""
+def snapshot(app: App, subject: str, *, is_for_call: bool = False) -> Snapshot:
+    """Return this process's snapshot of one subject. Blocks.
+
+    is_for_call: a change inside a very large collection may be missed for a while, unless it changes the length.
+    """
+    for key, known in _slow_bulk.copy().items():
+        if not is_for_call or known.until < time.monotonic():
+            _slow_bulk.pop(key, None)
     kind, _, name = subject.partition(" ")
     start = (app.metrics if kind == "metric" else app.programs).get(name)
     walk = _Walk(str(getattr(start, "__module__", "")).partition(".")[0])
@@ -137,9 +160,11 @@ class _Walk:
 
     def _digest(self, value: Any) -> bytes:
         try:
-            text = self._describe(value, {}, LIBRARY_DEPTH)
+            return self._hash(self._describe(value, {}, LIBRARY_DEPTH))
         except Exception:  # users' objects may raise anything, and then count as different
             return os.urandom(8)
+
+    def _hash(self, text: str) -> bytes:
         for own in self._own_strings:
             text = text.replace(own, "")
         return blake2b(text.encode(errors="surrogatepass"), digest_size=8).digest()
@@ -153,9 +178,29 @@ class _Walk:
             return repr(value)
         if id(value) in seen:
             return f"#{seen[id(value)][0]}"
-        if type(value) in (list, tuple, dict) and len(value) > BULK_ITEMS:
-            with suppress(TypeError, ValueError):
-                return json.dumps(value)
+        is_collection = type(value) in (list, tuple, dict, set, frozenset) or hasattr(type(value), "__array__")
+        if is_collection and operator.length_hint(value) > BULK_ITEMS:
+            return self._describe_bulk(value, seen, depth)
+        return self._describe_parts(value, seen, depth)
+
+    def _describe_bulk(self, value: Any, seen: dict[int, tuple[int, Any]], depth: int) -> str:
+        known = _slow_bulk.get(id(value))
+        if known is None or known.length != len(value):
+            began_s = time.thread_time()
+            inner = _Walk(self._package)
+            try:
+                text = json.dumps(value)
+            except TypeError, ValueError:
+                text = inner._describe_parts(value, dict(seen), depth)
+            digest = self._hash(text).hex()
+            took_s = time.thread_time() - began_s
+            known = _Bulk(value, len(value), digest, inner._pending, time.monotonic() + took_s / BULK_SHARE)
+            if took_s > SLOW_BULK_S:
+                _slow_bulk[id(value)] = known
+        self._pending |= known.pending
+        return known.digest
+
+    def _describe_parts(self, value: Any, seen: dict[int, tuple[int, Any]], depth: int) -> str:
         module = type(value).__module__
         if _OPAQUE.match(module):  # not even its class counts, since a worker has its own loggers and streams
             return "opaque"

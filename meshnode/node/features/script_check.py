@@ -9,6 +9,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from contextvars import Context
+from functools import partial
 
 from meshnode.core.run_warnings import warn
 from meshnode.errors import AppError, InvalidInput, Overloaded
@@ -41,7 +42,7 @@ class ScriptCheck:
     async def view(self, programs: Sequence[str], metrics: Sequence[object], distributed: Distributed) -> Mesh | None:
         """Return a mesh in which only the script runs these programs, or None if workers can too.
 
-        Raises InvalidInput if they must run on workers, and cannot.
+        metrics: none for a single call. Raises InvalidInput if they must run on workers, and cannot.
         """
         if self._app is None:
             return None
@@ -51,7 +52,7 @@ class ScriptCheck:
             return None
         subjects = [f"program {name}" for name in programs]
         subjects += [f"metric {name}" for name in metrics if isinstance(name, str) and name in self._app.metrics]
-        difference = await self.difference(*subjects, SETTINGS)
+        difference = await self.difference(*subjects, SETTINGS, is_for_call=not metrics)
         if not difference:
             return None
         if distributed is True:
@@ -59,12 +60,13 @@ class ScriptCheck:
         warn(f"{', '.join(programs)} runs in the script's own process: {difference}")
         return view_for(self._mesh, RunCode(in_script=True), programs)
 
-    async def difference(self, *subjects: str) -> str:
+    async def difference(self, *subjects: str, is_for_call: bool) -> str:
         """Name a value of these subjects that differs on the workers now, or return ""."""
         if self._app is None:
             return ""
         for subject in subjects:
-            taken = await asyncio.to_thread(Context().run, snapshot, self._app, subject)  # no task sees `dspy.context`
+            take = partial(snapshot, self._app, subject, is_for_call=is_for_call)
+            taken = await asyncio.to_thread(Context().run, take)  # no task sees `dspy.context`
             if difference := await self.compare(subject, taken):
                 return difference
         return ""

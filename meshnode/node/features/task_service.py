@@ -439,7 +439,7 @@ class TaskService:
             live[name].check(args)  # reject invalid arguments without using a worker
         pool = self._pool or await self._started()
         pushing = self._pushing
-        if not self._runs_own and await self.script_check.difference(TOOLS):
+        if not self._runs_own and await self.script_check.difference(TOOLS, is_for_call=True):
             pool = await self._fallback_pool()
             pushing = self._pushing_beside
         if pushing is not None:

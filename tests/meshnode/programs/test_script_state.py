@@ -7,6 +7,7 @@ from unittest import mock
 
 import pytest
 
+import meshnode
 from meshnode.errors import UnknownMethod
 from meshnode.jobs.workspace import worker_variables
 from meshnode.programs import script_state
@@ -91,3 +92,27 @@ def test_a_worker_declines_a_program_only_if_something_that_it_reads_differs(tmp
         script_state.record_import(app)
         with pytest.raises(UnknownMethod, match=named) if named else nullcontext():
             script_state.require_same(app, "program p", wanted)
+
+
+def test_calls_reread_a_slow_collection_only_if_its_length_changes(monkeypatch):
+    monkeypatch.setattr(script_state, "SLOW_BULK_S", -1)
+    monkeypatch.setattr(script_state, "BULK_SHARE", 1e-12)
+    monkeypatch.setattr(script_state, "_slow_bulk", {})
+    corpus = [{number} for number in range(2000)]
+    limit = [1]
+    app = meshnode.App()
+    app.program("p")(lambda: (corpus, limit))
+    seen = []
+
+    def is_new(*, is_for_call=True):
+        seen.append(script_state.snapshot(app, "program p", is_for_call=is_for_call))
+        return seen[-1] not in seen[:-1]
+
+    assert is_new()
+    corpus[0] = {-1}
+    assert not is_new()
+    assert is_new(is_for_call=False)
+    corpus.append({-2})
+    assert is_new()
+    limit[0] = 2
+    assert is_new()
