@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any, NamedTuple
@@ -71,6 +72,7 @@ class OutageHandler:
         self._good = GoodExamples() if good is None else good
         self._is_trial = good is not None
         self._waits = max_wait_s is None
+        self._max_wait_s = max_wait_s
         self._holds = max_wait_s != 0
         self._is_scored = is_scored
         self._only_scores = only_scores
@@ -109,14 +111,17 @@ class OutageHandler:
             self.detector.repeat(row.index)
             return False
         may_hold = self.must_pass(error) or self._may_hold(error)
-        must_pass = self.must_pass(row.error)  # a program's own fallback may be scored, if the server works otherwise
+        # If a server fails only on this prompt, the program's own fallback is its answer.
+        must_pass = self.must_pass(error) and (row.error is not None or _category_of(error) is not Category.FAILED)
+        if must_pass and self._has_waited_for(error, pending):
+            self.hopeless = outage_error(error)
         if not self.detector.failed(row.index, error, stage, self._clock(), may_hold=may_hold, must_pass=must_pass):
             return True
         pending.hold(row)
         return False
 
     def caught_error(self, row: Row) -> TaskError | None:
-        """Return the failure of an attempt's last model request, if the program or the metric has caught it."""
+        """Return the failure of an attempt's model request, if the program or the metric has caught it."""
         reply = self._pending[row.index].reply
         return reply.caught if self._holds and row.error is None and reply is not None else None
 
@@ -127,7 +132,12 @@ class OutageHandler:
         if not self._is_trial:
             return True
         # A server that passes the probes may well fail on a candidate's prompt, which must not end the search.
-        return bool(self._good) and category_of_name(error.code or error.type) is not Category.FAILED
+        return bool(self._good) and _category_of(error) is not Category.FAILED
+
+    def _has_waited_for(self, error: TaskError, pending: PendingExample) -> bool:
+        """Return whether the gateway has already waited for an overloaded server as long as the run would."""
+        waited_s = 0.0 if pending.reply is None else pending.reply.waited_s
+        return waited_s > (self._max_wait_s or math.inf) and _category_of(error) is Category.BUSY
 
     def _may_hold(self, error: TaskError) -> bool:
         if self._waits:
@@ -203,6 +213,10 @@ class OutageHandler:
             if row is not None and (pending.kept is not None or (self.hopeless and row.error is not None)):
                 error = row.error or TaskError("MeshError", "a further metric failed", code=MeshError.code)
                 yield replace(row, score=0.0, error=replace(error, is_provisional=True))
+
+
+def _category_of(error: TaskError) -> Category:
+    return category_of_name(error.code or error.type)
 
 
 def _stage_of(row: Row) -> Stage:

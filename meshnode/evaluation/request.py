@@ -131,7 +131,7 @@ async def prepare(mesh: Mesh, program: str, request: EvaluationRequest, pins: Pi
     if model and is_new:
         await require_model(mesh, model)
     if pins and not request.predictions and needs_budget_check(mesh, program, request.budget_usd):
-        refuse_gaps(await budget_gaps(mesh, program, request.tags, model))
+        refuse_gaps(await budget_gaps(mesh, program, request.tags, model, request.metric))
     identity = run_settings(request.metric, state) | ({} if request.model is None else {"model": request.model})
     return PreparedRun(KIND, program, identity, details, state)
 

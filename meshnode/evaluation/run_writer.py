@@ -28,6 +28,7 @@ from meshnode.evaluation import forward_rows
 from meshnode.evaluation.request import LABELS, METRICS, PROMOTION, PreparedRun, RunRequest
 from meshnode.evaluation.results import EvaluationResult
 from meshnode.programs.metric_labels import is_labels_error
+from meshnode.recovery import Reason
 from meshnode.storage import default_url, open_runs
 from meshnode.storage.buffered_writer import Autosave
 from meshnode.storage.run_liveness import RunHeartbeat, claim_run
@@ -153,6 +154,8 @@ class OpenRun:
                 self.store.end_run(self.run_id, self.run.state, self.run.summary)
                 return
             state, summary = self._outcome or ("failed", None)
+            if isinstance(error, MeshError) and error.reason == Reason.OUTAGE and not self.run.settings.get("detached"):
+                self._warnings.add(str(error), is_outcome=True, is_shown=True)
             if warnings := self._warnings.to_summary():
                 summary = {**(summary or {}), **warnings}
             self.store.end_run(self.run_id, state, summary)

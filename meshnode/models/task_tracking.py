@@ -35,7 +35,7 @@ async def tracked(call: Call, response: Awaitable[Answer]) -> Answer:
     """Await the response to a request, and record its duration and outcome for the local task that made it."""
     if (task := task_requests.local.get(call.origin.mark)) is None:
         return await response
-    request = task.begin(call.model)
+    request = task.begin(call.model, call.body)
     try:
         answer = await response
     except BaseException as error:

@@ -19,14 +19,18 @@ _NOTHING = object()
 
 
 class ReferencedGlobals:
-    """A snapshot of the globals reachable from some functions and classes. `functions`: all reachable functions."""
+    """A snapshot of the globals reachable from some functions and classes. `functions`: all reachable functions.
 
-    def __init__(self, *starts: Any) -> None:
+    home: only its package is the app's, instead of those of all starts.
+    """
+
+    def __init__(self, *starts: Any, home: Any = None) -> None:
         self.functions: list[types.FunctionType] = []
         self._names: list[tuple[dict[str, Any], str, Any]] = []  # (namespace, name, value)
         self._seen: set[int] = set()
         # The app's packages count as user code even if they are installed.
-        self._homes = {str(getattr(start, "__module__", "")).partition(".")[0] for start in starts} - _LIBRARY_PACKAGES
+        own = starts if home is None else (home,)
+        self._homes = {str(getattr(one, "__module__", "")).partition(".")[0] for one in own} - _LIBRARY_PACKAGES
         for start in starts:
             self._follow(start, makes=True)
         written = {(id(namespace), name) for function in self.functions for namespace, name in _written(function)}

@@ -11,9 +11,8 @@ import copy
 import inspect
 import json
 import threading
-import types
 from collections import OrderedDict
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any, TypeAlias
 
@@ -26,10 +25,11 @@ from meshnode.errors import AppError, InvalidInput, UnknownMethod, error_of
 from meshnode.models.gateway_address import job_hook
 from meshnode.programs.adapters import adapter_for, default_adapter, is_worker_process
 from meshnode.programs.app import App, Keeps
+from meshnode.programs.client_libraries import uncovered_clients
 from meshnode.programs.isolation.module_state import ModuleState
 from meshnode.programs.isolation.program_copies import Built
 from meshnode.programs.nearest_demos import NearestIndex, retrieval_in
-from meshnode.programs.referenced_globals import ReferencedGlobals, names_in
+from meshnode.programs.referenced_globals import ReferencedGlobals
 from meshnode.programs.state_validation import check_keys, split_model, variables_of
 from meshnode.programs.tasks.inputs import case_tolerant
 from meshnode.recovery import Reason
@@ -41,7 +41,6 @@ from meshnode.workers.threads import Interrupted
 _Declared: TypeAlias = tuple[Callable[[], Any] | None, Callable[[], Any] | None]
 
 MAX_STATES = 64  # size of the LRU cache of built programs
-_CLIENT_LIBRARIES = frozenset({"openai", "anthropic", "litellm", "langchain_openai", "langchain_anthropic"})
 
 
 class Program:
@@ -127,15 +126,20 @@ class Programs:
                     self._building.pop(lock_key, None)
             return program
 
-    def describe(self, name: str, state: bytes | None, with_prompt: bool = False) -> dict[str, Any]:
+    def describe(
+        self, name: str, state: bytes | None, with_prompt: bool = False, metrics: Sequence[str] = ()
+    ) -> dict[str, Any]:
         """Build a program and describe it. Raises as `build` does.
 
-        gaps: its requests that no budget can limit. The others are None unless its adapter knows them.
+        gaps: its requests that no budget can limit, and those of these metrics.
+        The others are None unless its adapter knows them.
         """
         own, model = split_model(state)
         function = self.build(name, own).function
+        model_gaps = list if model else getattr(function, "budget_gaps", list)
+        code = [self._app.programs[name], *(self._app.metrics[one] for one in metrics if one in self._app.metrics)]
         return {
-            "gaps": budget_gaps_of(None if model else function, self._app.programs[name]),
+            "gaps": [] if job_hook() else [*model_gaps(), *uncovered_clients(*code)],  # a job's gateway sees all
             "instructions": getattr(function, "find_instructions", lambda: None)(),
             "predictors": msgspec.to_builtins(getattr(function, "find_predictors", lambda: None)()),
             "inputs": getattr(function, "find_inputs", lambda: None)(),
@@ -359,28 +363,3 @@ def _invoker(function: Callable[..., Any]) -> Callable[[Callable[..., Any], Any,
     if len(required) >= 2:
         return lambda function, inputs, session: function(inputs, session)
     return lambda function, inputs, _session: function(inputs)
-
-
-def budget_gaps_of(program: Any, builder: Callable[[], Any]) -> list[str]:
-    """Return each gap as a noun phrase with its remedy. An adapted program adds its own through `budget_gaps()`."""
-    if job_hook() is not None:  # the job's gateway sees every client
-        return []
-    used = set(_names_used_by(builder))
-    gaps = [
-        f"requests that the program sends with the {library} library; "
-        "use session.models or a dspy.LM, or run your script as a job"
-        for library in sorted(used & _CLIENT_LIBRARIES)
-    ]
-    if "Embedder" in used:
-        gaps.append("a dspy.Embedder that calls its provider; use session.models.embed")
-    return [*getattr(program, "budget_gaps", list)(), *gaps]
-
-
-def _names_used_by(builder: Callable[[], Any]) -> Iterator[str]:
-    """Yield the names in the code that a builder reaches, and the packages of the globals among them."""
-    for function in ReferencedGlobals(builder).functions:
-        for name in names_in(function.__code__):
-            yield name
-            if (value := function.__globals__.get(name)) is not None:
-                module = value.__name__ if isinstance(value, types.ModuleType) else getattr(value, "__module__", "")
-                yield str(module).partition(".")[0]

@@ -71,7 +71,7 @@ def _inspect(app: App, programs: Programs, task: Task, inputs: Mapping[str, Any]
         differences = (served.label_difference(*unpack(one)) for one in inputs[LABEL_DIFFERENCE])
         names = _without_labels(app.metrics, task)
         return {LABEL_DIFFERENCE: next(filter(None, differences), None), WITHOUT_LABELS: names}
-    return programs.describe(task.program, task.state, "with_reflection_prompt" in inputs)
+    return programs.describe(task.program, task.state, "with_reflection_prompt" in inputs, inputs.get("metrics", ()))
 
 
 def _has_typed_outputs(served: Any) -> bool:
@@ -216,6 +216,7 @@ class TaskRecorder:
             seconds,
             self._worker,
             account=account,
+            caught=None if observer is None or error is not None else observer.failure,
             scores=scored[1],
             observed=observed,
             warnings=(*self._warnings, *self._differences()),

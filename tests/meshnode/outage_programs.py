@@ -1,5 +1,7 @@
 """A program for worker processes that hides the gateway's errors, as client libraries do."""
 
+from contextlib import suppress
+
 import meshnode
 
 app = meshnode.App()
@@ -17,6 +19,8 @@ def falls_back(inputs, session):
     try:
         return asks(inputs, session)
     except RuntimeError:
+        with suppress(RuntimeError):
+            asks({"n": -1}, session)  # a later response must not hide the failure
         return {"answer": "unknown"}
 
 

@@ -13,7 +13,7 @@ import pytest
 import meshnode
 import meshnode.runs
 from meshnode.errors import AppError, BudgetUsedUp, MeshError
-from meshnode.evaluation import outages
+from meshnode.evaluation import failures, outages
 from meshnode.evaluation.scheduler import executor, node_tracker, row_limit
 from meshnode.programs.app import load_app
 from meshnode.programs.tasks.result import TaskReply
@@ -236,19 +236,25 @@ async def test_refusals_are_recognized_in_any_wrapping(nodes):
                 await node.evaluate(program, ROWS[:2], cache=False)
 
 
-async def test_a_programs_fallback_is_scored_only_if_the_server_works_for_other_examples(nodes):
+async def test_a_programs_fallback_during_an_outage_is_not_scored(nodes, monkeypatch):
     async def has_no_quota_for_some(request, write):
         number = int(request.json["messages"][0]["content"])
         world.runs[number] += 1
-        if number == 3 or (number == 20 and world.runs[number] < 3):
+        if number in world.bad or (number == 20 and world.runs[number] < 3):
             await whole(429, {"error": {"message": "empty", "code": "insufficient_quota"}})(request, write)
         else:
             await YES(request, write)
 
+    monkeypatch.setattr(failures, "OUTAGE_WAIT_S", 2)
     async with Stub(has_no_quota_for_some) as stub:
         node = await nodes.start("a", app=load_app(ASKS), workers=1, models=models(stub))
-        result = await node.evaluate("falls_back", ROWS, cache=False)
-    assert [(row.index, row.prediction) for row in result.results if not row.score] == [(3, {"answer": "unknown"})]
+        world.bad.add(3)
+        with pytest.raises(MeshError, match="no score"):
+            await node.evaluate("falls_back", ROWS, cache=False, keep=True)
+        with meshnode.runs.load("last") as run:
+            assert "no score" in run.warnings[-1]
+        world.bad.clear()
+        assert (await node.evaluate("falls_back", ROWS, cache=False, run="last")).score == 100
 
 
 async def test_a_run_whose_rows_all_failed_has_failed(nodes, app):

@@ -134,15 +134,17 @@ class ForwardScheduler:
     def task(self, send: Send) -> RunTask:
         """Build the task message for a call."""
         forward = self._forwards[send.index]
+        fields = forward.caller_context.task_fields()
+        is_observed = forward.observer or "is_batch" in fields or not _has_cache()
         return RunTask(
             program=self._program,
             example=forward.example,
             state=forward.state,
             timeout_s=self._timeout_s,
             attempt=send.attempt,
-            options=TaskOptions(cache=_has_cache()) if forward.observer or not _has_cache() else None,
+            options=TaskOptions(cache=_has_cache()) if is_observed else None,
             run_id=forward.run_id,
-            **forward.caller_context.task_fields(),
+            **fields,
         )
 
     def judge(self, send: Send, reply: TaskReply) -> HostFailure | None:

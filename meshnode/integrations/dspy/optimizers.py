@@ -23,6 +23,7 @@ from dspy.evaluate import EvaluationResult
 from meshnode.evaluation.options import RunOptions, check_options
 from meshnode.integrations.dspy.evaluation_store import EvaluationRecord
 from meshnode.integrations.dspy_patches import hooks, table
+from meshnode.integrations.dspy_patches.evaluation_guard import has_failure
 from meshnode.integrations.dspy_patches.requests import OBSERVER_SETTING
 
 
@@ -297,7 +298,8 @@ def _recording_metric(metric: Any, done: dict[int, tuple[Any, Any, Any]]) -> Any
 
     def measured(example: Any, prediction: Any, *rest: Any) -> Any:
         score = metric(example, prediction, *rest)
-        done[id(example)] = example, prediction, score
+        if not has_failure():
+            done[id(example)] = example, prediction, score
         return score
 
     name = getattr(metric, "__name__", type(metric).__name__)

@@ -26,6 +26,7 @@ from msgspec.structs import replace
 from meshnode import usage
 from meshnode.account import Account
 from meshnode.core.serialization import pack, unpack
+from meshnode.core.task_context import paying_user, run_user
 from meshnode.core.text.json_text import from_json, to_json
 from meshnode.core.text.money import dollars
 from meshnode.errors import BudgetUsedUp, InvalidInput
@@ -103,6 +104,7 @@ class ScriptProgram:
         self._prices: dict[Hashable, float] = {}  # the dollars of the costliest task of each kind
         self._running: list[Hashable] = []  # the kind of each task
         self._context = contextvars.copy_context()
+        self._context.run(run_user.set, paying_user())
         self._threads = ThreadPoolExecutor(slots, thread_name_prefix="optimize")
         self._reflections = ThreadPoolExecutor(WIDTH, thread_name_prefix="reflection")
 
@@ -262,7 +264,7 @@ class ScriptProgram:
             run["trace"] = trace if options.traced else []  # it holds the copy of the module
             score, details = measure({"metric": metric}, example, prediction)
             run |= {"score": score, "feedback": details.feedback if details else ""}
-            reply = replace(reply, score=score, scores=details)
+            reply = replace(reply, score=score, scores=details, caught=observer.failure)
         except Exception as error:  # whatever the program or the metric raises is the row's outcome
             reply = replace(reply, error=TaskError.from_exception(error))
         return replace(reply, seconds=time.perf_counter() - started)

@@ -75,7 +75,7 @@ class DspySession:
             if budget_usd is not None:
                 refuse_unmetered_models([dspy.settings.lm])
                 limit = self._link.wait(self._set_limit(self._link.mesh, budget_usd))
-                stack.callback(lambda: self._link.wait(limit.aclose()))
+                stack.push(lambda *raised: self._link.wait(limit.__aexit__(*raised)))  # it adds advice to the error
             stack.enter_context(charging_to(self.run))
             stack.enter_context(guarded())
             self._stack = stack.pop_all()

@@ -1,7 +1,7 @@
 """Keeps DSPy from scoring an outage or a used-up budget, while a mesh is open or one of our optimizers runs.
 
 DSPy gives an example that raises its `failure_score`, and GEPA and SIMBA catch the exception even earlier. So each
-example notes the outcome of its last model request. It runs again while that is an outage, and if the outage lasts, its
+example notes the failures of its model requests. It runs again while they are an outage, and if the outage lasts, its
 evaluation raises. MIPROv2 scores that exception too, so `guarded` raises it again at the end of a block.
 """
 
@@ -28,7 +28,7 @@ _SETTING = "_mesh_attempt"  # takes an example's `_Attempt` to DSPy's threads; t
 
 @dataclass
 class _Attempt:
-    """One run of an example. failure: that of its last model request, unless the program is to blame."""
+    """One run of an example. failure: that of a model request, unless the program is to blame."""
 
     failure: TaskError | None = None
 
@@ -45,26 +45,36 @@ _block: ContextVar[_Block | None] = ContextVar("guarded block", default=None)
 
 @contextmanager
 def guarded() -> Iterator[None]:
-    """Guard all of DSPy's parallel work in a block. Raises the error of an evaluation in it, even a caught one."""
+    """Guard all of DSPy's parallel work in a block, and charge it to the user. Raises even an error that it caught."""
     outer = _block.get()
     block = outer or _Block()
     _block.set(block)
+    outer_user = run_user.get()
+    run_user.set(paying_user())
     try:
         yield
     finally:
         _block.set(outer)  # not a token, because a notebook may end the block in another context
+        run_user.set(outer_user)
     if block.error is not None:
         raise block.error
 
 
-def note_outcome(error: BaseException | None) -> None:
-    """Record how a model request or a remote call of the current example has ended."""
+def note_failure(failure: TaskError | None) -> None:
+    """Record a `failure_of` a model request or a remote call for the current example, if there is one."""
     attempt: _Attempt | None = dspy.settings.get(_SETTING)
-    if attempt is not None:
-        attempt.failure = None if error is None else _failure_of(error)
+    if attempt is not None and failure is not None:
+        attempt.failure = failure
 
 
-def _failure_of(error: BaseException) -> TaskError | None:
+def has_failure() -> bool:
+    """Return whether the current example will run again, or end its evaluation."""
+    attempt: _Attempt | None = dspy.settings.get(_SETTING)
+    return attempt is not None and attempt.failure is not None
+
+
+def failure_of(error: BaseException) -> TaskError | None:
+    """Describe an exception if it comes from an outage or a used-up budget."""
     if isinstance(error, MeshError) and isinstance(error, TimeoutError):  # the example's own timeout
         return None
     failure = TaskError.from_exception(error)
@@ -122,7 +132,7 @@ class _Examples:
             with dspy.context(**{_SETTING: attempt}):
                 return self._function(example), attempt.failure
         except Exception as error:
-            if (failure := attempt.failure or _failure_of(error)) is None:
+            if (failure := attempt.failure or failure_of(error)) is None:
                 raise
             return None, failure
         finally:

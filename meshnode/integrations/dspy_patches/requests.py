@@ -17,10 +17,11 @@ from typing import Any
 import dspy
 
 from meshnode.integrations.dspy_patches import hooks, table
-from meshnode.integrations.dspy_patches.evaluation_guard import note_outcome
+from meshnode.integrations.dspy_patches.evaluation_guard import failure_of, note_failure
 from meshnode.integrations.dspy_patches.metering import arefuse_unmetered, is_not_about_lowered_limit, refuse_unmetered
-from meshnode.integrations.dspy_patches.upstream import is_request, readdressed
+from meshnode.integrations.dspy_patches.upstream import is_mesh_model, is_request, readdressed
 from meshnode.integrations.dspy_provider import PREFIX
+from meshnode.programs.adapters import is_worker_process
 from meshnode.programs.tasks.observation import SAMPLING, TaskObserver, current_observer
 
 #: The DSPy setting that takes the observer to DSPy's threads. The "_" prefix keeps it local.
@@ -39,7 +40,7 @@ def _call(original: Callable[..., Any], lm: Any, /, *args: Any, **options: Any) 
     _check_hooks()
     if (observer := observer_here()) is not None:
         lm, args, options = _prepare(observer, lm, args, options)
-    with _noting_outcome():
+    with _noting_failure(lm, observer):
         refuse_unmetered(lm)
         response = original(lm, *args, **options)
     return response if observer is None else _record(observer, lm, response)
@@ -49,20 +50,22 @@ async def _acall(original: Callable[..., Any], lm: Any, /, *args: Any, **options
     _check_hooks()
     if (observer := observer_here()) is not None:
         lm, args, options = _prepare(observer, lm, args, options)
-    with _noting_outcome():
+    with _noting_failure(lm, observer):
         await arefuse_unmetered(lm)
         response = await original(lm, *args, **options)
     return response if observer is None else _record(observer, lm, response)
 
 
 @contextmanager
-def _noting_outcome() -> Iterator[None]:
+def _noting_failure(lm: Any, observer: TaskObserver | None) -> Iterator[None]:
     try:
         yield
     except Exception as error:
-        note_outcome(error)
+        failure = failure_of(error)
+        note_failure(failure)
+        if observer is not None and not (is_mesh_model(lm) and is_worker_process()):  # its node knows better
+            observer.failure = failure or observer.failure
         raise
-    note_outcome(None)
 
 
 def _check_hooks() -> None:

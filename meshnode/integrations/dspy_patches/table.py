@@ -144,7 +144,10 @@ METERING = Feature(
 EVALUATION_GUARD = Feature(
     "keeping outages and budgets out of DSPy's scores",
     Hook("dspy.utils.parallelizer:ParallelExecutor.execute", f"{_PATCHES}.evaluation_guard:_execute"),
-    *(Hook(f"dspy:{name}.compile", f"{_PATCHES}.evaluation_guard:_compile") for name in ("MIPROv2", "SIMBA")),
+    *(
+        Hook(f"dspy:{name}.compile", f"{_PATCHES}.evaluation_guard:_compile")
+        for name in ("BootstrapFewShot", "MIPROv2", "SIMBA")
+    ),
 )
 
 # Installed where programs are served.

@@ -35,10 +35,11 @@ class Refusal(NamedTuple):
 class OpenRequest:
     """A model request in flight. waited_s: its task's total wait when it began."""
 
-    __slots__ = ("began_at", "model", "waited_s")
+    __slots__ = ("began_at", "body", "model", "waited_s")
 
-    def __init__(self, model: str, waited_s: float) -> None:
+    def __init__(self, model: str, body: bytes, waited_s: float) -> None:
         self.model = model
+        self.body = body
         self.waited_s = waited_s
         self.began_at = time.monotonic()
 
@@ -49,21 +50,32 @@ class TaskRequests:
     followers: the tasks that wait for the response to one of its requests. cached: the gateway's cache gave it one.
     """
 
-    __slots__ = ("_counted_until", "_extend", "_open", "_refused_at", "cached", "followers", "refusal", "waited_s")
+    __slots__ = (
+        "_counted_until",
+        "_extend",
+        "_open",
+        "_refused_at",
+        "_unanswered",
+        "cached",
+        "followers",
+        "refusal",
+        "waited_s",
+    )
 
     def __init__(self, extend: WaitListener) -> None:
         self._extend = extend
         self._open: set[OpenRequest] = set()
         self._counted_until = time.monotonic()
         self._refused_at = 0.0
+        self._unanswered: dict[int, Refusal] = {}  # by the hash of the request, until a retry of it succeeds
         self.cached = False
         self.followers: list[TaskRequests] = []
         self.refusal: Refusal | None = None
         self.waited_s = 0.0
 
-    def begin(self, model: str) -> OpenRequest:
+    def begin(self, model: str, body: bytes) -> OpenRequest:
         """Record the start of a request."""
-        request = OpenRequest(model, self.waited_s)
+        request = OpenRequest(model, body, self.waited_s)
         self._open.add(request)
         return request
 
@@ -72,8 +84,12 @@ class TaskRequests:
         self._open.discard(request)
         if refusal is not None:
             self.refusal, self._refused_at = refusal, time.monotonic()
-        elif is_answered and request.began_at >= self._refused_at:
-            self.refusal = None
+            self._unanswered[hash(request.body)] = refusal
+        elif is_answered:
+            if self._unanswered:
+                self._unanswered.pop(hash(request.body), None)
+            if request.began_at >= self._refused_at:
+                self.refusal = None
 
     def add_wait(self, seconds: float) -> None:
         """Stop the task's clock for a wait that has just passed. Concurrent waits count once."""
@@ -107,8 +123,9 @@ class TaskRequests:
             elif reply.scores is not None and reply.scores.errors:
                 errors = {name: caused_by(error, self.refusal) for name, error in reply.scores.errors.items()}
                 reply = replace(reply, scores=replace(reply.scores, errors=errors))
-            else:
-                reply = replace(reply, caught=caused_by(TaskError("ModelError", self.refusal.message), self.refusal))
+        if self._unanswered and reply.error is None:
+            refusal = next(reversed(self._unanswered.values()))
+            reply = replace(reply, caught=caused_by(TaskError("ModelError", refusal.message), refusal))
         return replace(reply, waited_s=self.waited_s) if self.waited_s else reply
 
 

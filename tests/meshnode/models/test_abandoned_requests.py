@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from meshnode.errors import BudgetUsedUp, MeshTimeout
+from meshnode.errors import BudgetUsedUp, MeshError
 from meshnode.models.limits import abandoned_requests
 from meshnode.runs import load, newest
 from tests.meshnode.models.stub import RecordedRequest, Stub, StubHandler, Write, completion, silence, whole
@@ -50,9 +50,10 @@ async def test_cancelled_tasks_do_not_degrade_model_health() -> None:
         assert one.health()["model"] == {"status": "off", "last_error": None, "models": []}
 
 
-async def test_task_timeout_frees_a_worker_from_a_hung_server() -> None:
+async def test_task_timeout_frees_a_worker_from_a_hung_server(monkeypatch) -> None:
+    monkeypatch.setattr("meshnode.evaluation.failures.OUTAGE_WAIT_S", 0.1)
     async with Stub(silence) as stub, node(stub) as one:
-        with suppress(MeshTimeout):
+        with suppress(MeshError):  # unless the timeout came before the request
             await one.evaluate("waits", ROWS[:1], metric="exact", task_timeout_s=1)
         await until(lambda: stub.in_flight == 0)
         await until(lambda: components_of(one).work.statistics()["busy"] == 0)

@@ -7,10 +7,13 @@ import dspy
 import pytest
 
 import meshnode
+from meshnode.dspy import Optimize
 from meshnode.evaluation import failures
 from meshnode.integrations import dspy_provider
+from meshnode.programs.app import load_app
 from tests.meshnode.integrations.dspy.direct_requests import ordinary
 from tests.meshnode.integrations.dspy.vendor import USD
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.xdist_group("dspy"), pytest.mark.filterwarnings("ignore::DeprecationWarning")]
 
@@ -127,6 +130,40 @@ def test_only_evaluations_count_for_the_user(vendor):
     program(number=0)
     evaluate(program, threads=2)
     assert users == ["", *[getpass.getuser()] * len(DEVSET)]
+
+
+@pytest.mark.parametrize("kind", ["BootstrapFewShot", "Optimize"])
+def test_a_search_counts_for_the_user(shared_mesh, kind):
+    users = set()
+    program = Asks(lambda _: users.add(dspy_provider.current_origin().user))
+    search = Optimize(is_right, max_trials=1) if kind == "Optimize" else shared_mesh.BootstrapFewShot(metric=is_right)
+    search.compile(program, trainset=DEVSET)
+    assert users == {getpass.getuser()}
+
+
+@pytest.mark.slow
+def test_a_remote_program_that_catches_an_outage_is_neither_scored_nor_stored(
+    shared_mesh, vendor, monkeypatch, tmp_path
+):
+    monkeypatch.setattr(failures, "OUTAGE_WAIT_S", 0.5)
+    monkeypatch.setenv("GUARD_VENDOR", vendor.base)
+    app = load_app("tests.meshnode.integrations.dspy.catching_app:app")
+    names = {"run": "caught", "runs": f"sqlite:///{tmp_path}/runs.db"}
+    with (
+        meshnode.connect(app=app, seeds=(), role="node") as host,
+        meshnode.connect(host.members()[0].address, app=app) as mesh,
+    ):
+        wait_until(lambda: any("catches" in one.programs and one.slots for one in mesh.members()), "the program")
+        program = mesh.remote("catches")
+        monkeypatch.setattr(vendor, "status", 503)
+        with pytest.raises(meshnode.MeshError, match="no score"), mesh.session(**names):
+            evaluate(program)
+        with pytest.raises(meshnode.MeshError, match="no score"):
+            mesh.evaluate("catches", DEVSET[:2], metric=is_right)
+        monkeypatch.setattr(vendor, "status", 200)
+        with mesh.session(**names):
+            assert evaluate(program).score == 100
+        assert "here" not in mesh.dspy_statistics()
 
 
 def test_the_judge_of_a_function_counts_against_the_budget(vendor):

@@ -22,6 +22,22 @@ def with_sdk(inputs, state=None):
     return {"answer": openai.__name__}
 
 
+class Judge:
+    def __init__(self):
+        self.ask = with_sdk
+
+    def rate(self, text):
+        return bool(self.ask(text))
+
+
+JUDGE = Judge()
+
+
+@app.metric("by_object")
+def by_object(example, prediction, trace=None):
+    return JUDGE.rate(prediction)
+
+
 app.program("asks")(lambda: asks)
 app.program("catches")(lambda: catches)
 app.program("with_sdk")(lambda: with_sdk)

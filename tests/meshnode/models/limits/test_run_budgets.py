@@ -10,6 +10,7 @@ from consensus.machines.ledger import NANO, Rules
 from meshnode.core.actor import Actor, acting_as
 from meshnode.errors import BudgetUsedUp, InvalidInput
 from meshnode.programs.app import load_app
+from tests.meshnode.models.limits.run_programs import by_object
 from tests.meshnode.models.stub import Stub, chat_handler
 from tests.support.waiting import until
 
@@ -72,8 +73,15 @@ async def test_a_users_budget_ends_an_evaluation_without_a_score(node, stub, pro
 async def test_a_budget_refuses_a_client_that_it_cannot_cover(node, work, account):
     if account is not None:
         await limit(node, account, 1)
-    with pytest.raises(InvalidInput, match="cannot cover requests that the program sends with the openai library"):
+    with pytest.raises(InvalidInput, match="cannot cover requests sent with the openai library"):
         await WORK[work](node, "with_sdk", **({} if account else {"budget_usd": 1}))
+
+
+@pytest.mark.parametrize(("work", "metric"), [*((work, "by_object") for work in WORK), ("evaluate", by_object)])
+async def test_so_does_it_in_an_object_that_a_metric_uses(node, stub, work, metric):
+    with pytest.raises(InvalidInput, match="cannot cover requests sent with the openai library"):
+        await WORK[work](node, "asks", metric=metric, budget_usd=1)
+    assert not stub.asked
 
 
 async def test_such_a_client_needs_no_check_without_a_budget_and_gets_none_later(node):

@@ -18,6 +18,7 @@ from meshnode.cli.connection import http_client
 from meshnode.core import state_freshness
 from meshnode.core.host.node_registry import LocalNode
 from meshnode.core.serialization import pack
+from meshnode.errors import MeshError
 from meshnode.evaluation.scheduler.messages import RunTask
 from meshnode.state.replication.restart import _enforced_state
 from meshnode.state.replication.store import CommitHintFile
@@ -135,7 +136,10 @@ async def test_while_redis_is_down_only_programs_that_read_no_variable_succeed(
     await asyncio.to_thread(own_redis.kill)
     node = await nodes.start("one", app=reading_app(declares=False), variables_url=own_redis.url, http=True)
     assert (await evaluate(node, "constant")).score == 100
-    assert "shared state is unknown" in str((await evaluate(node)).results[0].error)
+    monkeypatch.setattr("meshnode.evaluation.failures.OUTAGE_WAIT_S", 0.1)
+    monkeypatch.setattr("meshnode.evaluation.outages.MAX_ATTEMPTS", 1)
+    with pytest.raises(MeshError, match=r"no score.*shared state is unknown"):
+        await evaluate(node)
     assert (await get(node, "/readyz")).status_code == 503
     await asyncio.to_thread(own_redis.start)
     await node.variables.register("n", int, 7)
