@@ -3,10 +3,12 @@
 A snapshot has a digest of each global, environment variable and project file that some code names, directly or through
 the user's other code. A worker declines a task whose snapshot differs from its own, and the script then runs it itself.
 Outside a job, one local worker is asked beforehand (`meshnode.node.features.script_check`), and files are left out.
+What the script's own threads have built is used only while its snapshot stays the same.
 """
 
 from __future__ import annotations
 
+import asyncio
 import dis
 import functools
 import json
@@ -17,13 +19,16 @@ import sys
 import time
 import types
 from collections import deque
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
+from contextvars import Context
 from hashlib import blake2b, file_digest
 from pathlib import Path
 from typing import Any, NamedTuple, TypeAlias
+from weakref import WeakKeyDictionary
 
 from meshnode.errors import UnknownMethod
+from meshnode.programs.adapters import is_worker_process
 from meshnode.programs.app import App
 from meshnode.programs.app_import import MAIN_AGAIN
 from meshnode.programs.isolation.program_copies import is_user_module
@@ -32,6 +37,7 @@ from meshnode.programs.referenced_globals import names_in
 #: Set in a script's workers, as JSON: a job's `argv`, and `of_host`, the variables in which hosts may differ.
 WORKER_VARIABLE = "_MESHNODE_JOB_WORKER"
 SETTINGS = "settings"
+LM = "language model"
 TOOLS = "tools"  # subjects, like "program NAME" and "metric NAME"
 BULK_ITEMS = 1000
 SLOW_BULK_S = 0.02  # a collection that takes longer to read is not read for every call
@@ -45,6 +51,7 @@ _OPAQUE = re.compile(r"_?(os|io|logging|structlog|loguru|thread(ing)?|queue|asyn
 _VOLATILE = frozenset({"history", "stage"})  # DSPy's records of calls, and its random ids
 _READS_FILES = re.compile(r"open|read_\w+|listdir|r?glob|iterdir")
 _at_import: dict[str, Snapshot] = {}
+_at_build: WeakKeyDictionary[App, dict[str, Snapshot]] = WeakKeyDictionary()
 _accepted: set[tuple[str, str, bytes | None]] = set()
 
 
@@ -76,6 +83,28 @@ def snapshots(app: App, programs: Iterable[str]) -> dict[str, Snapshot]:
     """Return the snapshots that a run of these programs may need, by subject. Blocks."""
     subjects = [SETTINGS, *(f"program {name}" for name in programs), *(f"metric {name}" for name in app.metrics)]
     return {subject: snapshot(app, subject) for subject in subjects}
+
+
+def record_build(app: App, subject: str) -> Callable[[], bool]:
+    """Call after a builder, which may set globals. The result returns whether that build may still be used. Blocks."""
+    if is_worker_process():
+        return lambda: True
+    known = _at_build.setdefault(app, {})
+    taken = known.get(subject) or known.setdefault(subject, _build_snapshot(app, subject, is_for_call=False))
+    return lambda: known.get(subject) is taken
+
+
+async def expire_builds(app: App, programs: Iterable[str], *, is_for_call: bool) -> None:
+    """Make this process build these programs and the app's model again, if something that they read has changed."""
+    known = _at_build.get(app, {})
+    for subject in known.keys() & {LM, *(f"program {name}" for name in programs)}:
+        if await asyncio.to_thread(_build_snapshot, app, subject, is_for_call=is_for_call) != known.get(subject):
+            known.pop(subject, None)
+
+
+def _build_snapshot(app: App, subject: str, *, is_for_call: bool) -> Snapshot:
+    take = functools.partial(snapshot, app, is_for_call=is_for_call)
+    return Context().run(lambda: take(subject) | take(SETTINGS))  # no task sees `dspy.context`
 
 
 def require_same(app: App, subject: str, wanted: Snapshot | None) -> None:
@@ -110,9 +139,12 @@ def snapshot(app: App, subject: str, *, is_for_call: bool = False) -> Snapshot:
     start = (app.metrics if kind == "metric" else app.programs).get(name)
     walk = _Walk(str(getattr(start, "__module__", "")).partition(".")[0])
     if subject == SETTINGS:
-        settings = getattr(sys.modules.get("dspy"), "settings", {})
-        given = {one: settings.get(one) for one in ("adapter", "rm", *(() if app.lm_builder else ("lm",)))}
-        return walk.run({f"dspy.settings.{one}": value for one, value in given.items() if value is not None})
+        settings = getattr(sys.modules.get("dspy"), "settings", {}).copy()
+        built_in = getattr(sys.modules.get("dspy.dsp.utils.settings"), "DEFAULT_CONFIG", ())
+        compared = ("adapter", "rm") if app.lm_builder else ("adapter", "rm", "lm")
+        names = [one for one in compared if settings.get(one) is not None]
+        names += [one for one in settings if one not in built_in and not one.startswith("_")]
+        return walk.run({f"dspy.settings.{one}": settings[one] for one in names})
     tools, modules = [one.function for one in app.tools.values()], [one.modules for one in app.variables.values()]
     if subject == TOOLS:
         return walk.run({"a tool": tools})

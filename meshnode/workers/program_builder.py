@@ -30,6 +30,7 @@ from meshnode.programs.isolation.module_state import ModuleState
 from meshnode.programs.isolation.program_copies import Built
 from meshnode.programs.nearest_demos import NearestIndex, retrieval_in
 from meshnode.programs.referenced_globals import ReferencedGlobals
+from meshnode.programs.script_state import record_build
 from meshnode.programs.state_validation import check_keys, split_model, variables_of
 from meshnode.programs.tasks.inputs import case_tolerant
 from meshnode.recovery import Reason
@@ -71,7 +72,7 @@ class Program:
 
 
 class Programs:
-    """A worker's program cache: builds on first use and rebuilds after a redeclaration."""
+    """A worker's program cache: builds on first use and rebuilds after a redeclaration or a script's change."""
 
     def __init__(self, app: App) -> None:
         protect_response_cache()
@@ -79,6 +80,7 @@ class Programs:
         self._built: OrderedDict[tuple[str, bytes | None], Program] = OrderedDict()
         self._declared: dict[str, _Declared] = {}  # the builders of the cached programs
         self._reached: dict[str, ReferencedGlobals] = {}  # notebooks only: the globals used at build time
+        self._is_current: dict[str, Callable[[], bool]] = {}
         self._building: dict[tuple[str, bytes | None], threading.Lock] = {}
         self._modules: dict[str, Any] = {}  # instances that serve every state
         self._lock = threading.Lock()
@@ -107,6 +109,8 @@ class Programs:
             program = self.built(name, state)
             if program is not None:
                 return program
+            if name not in self._declared and not is_worker_process():
+                self._modules.pop(name, None)  # left by a rejected state, and built from earlier globals
             try:
                 declared = self._now(name)
                 reached = _reached_by(declared) if self._app.is_interactive else None
@@ -114,7 +118,9 @@ class Programs:
                 program.keeps = self._app.keeps.get(name, "nothing")
                 if is_worker_process() and program.keeps != "worker":
                     program.module_state = ModuleState(declared[0])
+                is_current = record_build(self._app, f"program {name}")
                 with self._lock:
+                    self._is_current.setdefault(name, is_current)
                     self._built[key] = program
                     self._declared[name] = declared
                     if reached is not None:
@@ -161,10 +167,11 @@ class Programs:
 
     def _is_as_declared(self, name: str) -> bool:
         reached = self._reached.get(name)
-        return self._declared[name] == self._now(name) and (reached is None or reached.is_current())
+        is_current = self._is_current[name]() and (reached is None or reached.is_current())
+        return is_current and self._declared[name] == self._now(name)
 
     def _forget(self, name: str) -> None:
-        del self._declared[name]
+        del self._declared[name], self._is_current[name]
         self._modules.pop(name, None)
         for key in [key for key in self._built if key[0] == name]:
             del self._built[key]

@@ -19,9 +19,10 @@ from meshnode.integrations.dspy.recording import MetricsUsageTracker
 from meshnode.integrations.dspy.worker import models_of
 from meshnode.programs.app import App
 from meshnode.programs.referenced_globals import ReferencedGlobals
+from meshnode.programs.script_state import LM, record_build
 
-#: Per app: the builder, the globals it referenced, and its model or exception.
-_made: WeakKeyDictionary[App, tuple[Any, ReferencedGlobals, Any]] = WeakKeyDictionary()
+#: Per app: the builder, the globals it referenced, the result of `record_build`, and its model or exception.
+_made: WeakKeyDictionary[App, tuple[Any, ReferencedGlobals, Callable[[], bool], Any]] = WeakKeyDictionary()
 _making = threading.Lock()
 
 #: Attributes ignored when comparing models.
@@ -84,14 +85,14 @@ def _model_of(app: App) -> Any:
     builder = app.lm_builder
     with _making:
         known = _made.get(app)
-        if known is None or known[0] is not builder or not known[1].is_current():
+        if known is None or known[0] is not builder or not known[1].is_current() or not known[2]():
             reached = ReferencedGlobals(builder)
             try:
                 lm = models_of(app)[0]
             except Exception as error:
                 lm = error
-            known = _made[app] = builder, reached, lm
-        return known[2]
+            known = _made[app] = builder, reached, record_build(app, LM), lm
+        return known[3]
 
 
 def _traits(lm: Any) -> Any:

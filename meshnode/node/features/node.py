@@ -49,7 +49,7 @@ from meshnode.optimization.options import OptimizeOptions
 from meshnode.optimization.promotion import Programs
 from meshnode.optimization.request import optimization_request
 from meshnode.programs.app import check_app
-from meshnode.programs.script_state import snapshots
+from meshnode.programs.script_state import expire_builds, snapshots
 from meshnode.programs.tasks.run_code import RunCode
 from meshnode.programs.tasks.run_context import current_run, run_context
 from meshnode.programs.tasks.tool_calls import call_tool
@@ -324,8 +324,9 @@ class Node(CoreNode):
 
     async def _script_view(self, programs: Sequence[str], metric: Metrics, distributed: Distributed) -> Mesh | None:
         """See `ScriptCheck.view`. The owner of a detached run has no say in its globals."""
-        if not self._has_script or current_run().wind_down is not None:
+        if not self._has_script or self.app is None or current_run().wind_down is not None:
             return None
+        await expire_builds(self.app, programs, is_for_call=not as_list(metric))
         return await self._running().work.script_check.view(programs, as_list(metric), distributed)
 
     @property
@@ -339,6 +340,7 @@ class Node(CoreNode):
     async def _mesh_for_run(self, program: str, metric: Metrics, distributed: Distributed) -> Mesh:
         """Return the view of the mesh in which a run keeps the code that it starts with."""
         if self._job_code is not None and self.app is not None and program in self.app.offered:
+            await expire_builds(self.app, [program], is_for_call=False)
             taken = pack(await asyncio.to_thread(snapshots, self.app, [program]))
             return self._view(replace(self._job_code, snapshots=taken), self.app.offered)
         if (view := await self._script_view([program], metric, distributed)) is not None:

@@ -7,10 +7,11 @@ import sys
 import pytest
 
 import meshnode
-from meshnode.errors import InvalidInput
+from meshnode.errors import InvalidInput, MeshError
 from meshnode.pipelines import Pipeline
 from meshnode.programs.app import load_app
 from meshnode.programs.app_import import MAIN_AGAIN
+from meshnode.programs.tasks.run_code import RunCode
 from tests.support.waiting import until
 
 APP = """
@@ -47,6 +48,28 @@ class Grade(dspy.Module):
         return dspy.Prediction(**grade({"points": points}))
 
 app.program("module")(Grade)
+"""
+BUILT = """
+import dspy
+OPTIONS, BUILDS = {"limit": 0, "model": "mesh/0"}, []
+
+app.lm(lambda: dspy.LM(OPTIONS["model"]))
+app.metric("judge")(lambda example, prediction: dspy.settings.lm.model == example["model"])
+
+@app.program("limit")
+def build_limit():
+    BUILDS.append(limit := OPTIONS["limit"])
+    return lambda inputs: {"answer": "high" if inputs["points"] >= 15 + limit else "low", "limit": limit}
+
+@app.program("model")
+class Model(dspy.Module):
+    def forward(self):
+        return dspy.Prediction(answer=dspy.settings.lm.model)
+
+@app.program("setting")
+def build_setting():
+    value = dspy.settings.get("threshold", 0)
+    return lambda inputs: {"answer": str(value)}
 """
 ROWS = [{"points": points, "answer": "high" if points >= 15 else "low"} for points in range(20)]
 
@@ -124,3 +147,39 @@ async def test_a_remote_module_runs_in_the_script_after_a_change(nodes, tmp_path
 
     found = await asyncio.to_thread(call_twice)
     assert [(one.answer, one.pid == os.getpid()) for one in found] == [("high", False), ("low", True)]
+
+
+@pytest.mark.parametrize("where", ["own workers", "no workers", "not importable", "job"])
+async def test_each_change_rebuilds_the_program_and_the_model(nodes, tmp_path, monkeypatch, where):
+    app, script = load(tmp_path, APP + BUILT)
+    if where == "not importable":
+        monkeypatch.setattr(type(app), "location", None)
+    node = await nodes.start("script", app=app, workers=0 if where in ("no workers", "job") else 1)
+    if where == "job":
+        node._job_code = RunCode()
+    for limit in (1, 2, 3, 1):
+        script.OPTIONS["limit"] = limit
+        script.OPTIONS["model"] = f"mesh/{limit}"
+        assert (await node.evaluate("limit", ROWS, metric="exact")).score == 100 - 5 * limit
+        assert (await node.evaluate("model", [{"answer": f"mesh/{limit}"}], metric="exact")).score == 100
+        assert (await node.evaluate("limit", [{"points": 0, "model": f"mesh/{limit}"}], metric="judge")).score == 100
+    assert script.BUILDS == [1, 2, 3, 1]
+    script.OPTIONS["limit"] = 7
+    assert (await node.programs.call("limit", ROWS[0])).prediction["limit"] == 7
+
+
+async def test_a_rejected_state_leaves_no_build_behind(nodes, tmp_path):
+    app, script = load(tmp_path, APP + BUILT)
+    node = await nodes.start("script", app=app, workers=0)
+    with pytest.raises(MeshError):
+        await node.programs.call("model", {}, state={"instructions": {"missing": "text"}})
+    script.OPTIONS["model"] = "mesh/new"
+    assert (await node.programs.call("model", {}, state={})).prediction["answer"] == "mesh/new"
+
+
+async def test_a_custom_dspy_setting_keeps_the_program_in_the_script(nodes, tmp_path, monkeypatch):
+    app, _ = load(tmp_path, APP + BUILT)
+    node = await nodes.start("script", app=app, workers=1)
+    for value in (3, 4, None):
+        monkeypatch.setitem(sys.modules["dspy.dsp.utils.settings"].main_thread_config, "threshold", value)
+        assert (await node.evaluate("setting", [{"answer": str(value)}], metric="exact")).score == 100
