@@ -18,11 +18,14 @@ from meshnode.evaluation.metrics.phrases import (
     ANSWER,
     BARE_ANSWER,
     BECAUSE,
+    BEFORE_NO_SIGN,
     CHOOSE,
     CORRECT,
     IS,
+    MINUS,
     NONE,
     NOT,
+    NUMBER_AND,
     OPTION,
     SCALE,
     SCALES,
@@ -96,7 +99,13 @@ _CLOSED_FORMS: tuple[tuple[re.Pattern[str], Callable[[re.Match[str]], float]], .
 )
 _CLOSED_FORM_MARK = re.compile(r"[\\^\u221a\u03c0]")
 _HAS_SCALE = rf"\d[-*$ ]*{SCALE}"
-_SCALED = rf"{_NUMBER.pattern}(?P<markup>[*$]*)(?P<scales>(?:[ -]*{SCALE}(?: ?{_DECIMAL}(?= ?{SCALE})|\d{{3,}})?)+)"
+_SCALED = (
+    rf"{_NUMBER.pattern}(?P<markup>[*$]*)"
+    rf"(?P<scales>(?:[ -]*{SCALE}(?: ?{_DECIMAL}(?= ?{SCALE})|\d{{3,}}| (?>{_DECIMAL})(?![.:/]\d))?)+)"
+)
+_JOINED = rf"({SCALE}) {NUMBER_AND} ?(?=({_DECIMAL}(?: ?{SCALE})*))"
+#: The word for a sign, with the markup after it. After a number, it is a subtraction.
+_NEGATIVE = rf"(?:\d|{BEFORE_NO_SIGN})[ -]?{MINUS}|{MINUS} ?(\**)(?={CURRENCY}?\.?\d)"
 _SCALE_OR_NUMBER = "|".join([*(f"({words})" for words in SCALES.values()), _DECIMAL])
 
 
@@ -130,11 +139,13 @@ def _final_number(text: str) -> re.Match[str] | None:
 
 
 def _evaluated(text: str) -> str:
-    """Replace powers, roots, multiples of pi and numbers such as "1.5 million" by their values."""
+    """Replace powers, roots, multiples of pi and numbers such as "1.5 million" or "minus 5" by their values."""
+    if re.search(MINUS, text):
+        text = re.sub(_NEGATIVE, lambda found: found[0] if found[1] is None else f"{found[1]}-", text)
     text = _VULGAR_FRACTION.sub(lambda found: " " + unicodedata.normalize("NFKC", found[0]), text)
     text = text.replace("\u2044", "/")
     if re.search(_HAS_SCALE, text):  # the whole pattern is slow, and few responses need it
-        text = re.sub(_SCALED, _without_scales, text)
+        text = re.sub(_SCALED, _without_scales, re.sub(_JOINED, _without_and, text))
     if _CLOSED_FORM_MARK.search(text):
         for pattern, value_of in _CLOSED_FORMS:
             try:
@@ -142,6 +153,11 @@ def _evaluated(text: str) -> str:
             except OverflowError, ValueError:
                 return ""
     return re.sub(r"\^\{[^{}]*\}", "", text)  # the exponent of a unit
+
+
+def _without_and(found: re.Match[str]) -> str:
+    """Join a smaller part to the scale before it. A larger one is another number, as in a range."""
+    return f"{found[1]} " if (number_of(found[2]) or 0) < (number_of(f"1 {found[1]}") or 0) else found[0]
 
 
 def _without_scales(found: re.Match[str]) -> str:

@@ -1,6 +1,6 @@
 """Normalizes answers for comparison.
 
-`words_of` applies SQuAD normalization (Rajpurkar 2016) to any script: no letter case, punctuation or articles.
+`words_of` applies SQuAD normalization (Rajpurkar 2016) to any script: no case, punctuation or English articles.
 That was designed for names and phrases, so this version preserves:
 
     signs and decimal marks    "-5" is not "5", "1.5" not "15", "1/2" not "12"; "1,000" is "1000", and "2,5" is "2.5"
@@ -24,14 +24,7 @@ from typing import Any
 from meshnode.core.text.words import plain_form, split_words, without_case
 from meshnode.evaluation.metrics.numerals import AMBIGUOUS, NUMERAL, plain_numeral, warn_of_reading
 
-#: English, German, French, Spanish, Italian and Portuguese ones, unless they are common words in another of these.
-_ARTICLES = frozenset({
-    "a", "an", "the", "der", "die", "das", "dem", "den", "ein", "eine", "einen", "einem", "einer", "le", "la", "les",
-    "un", "une", "el", "los", "las", "una", "il", "gli", "um", "uma",
-})  # fmt: skip
-#: The start of a name, such as "El Salvador", or an abbreviation.
-_NOT_AN_ARTICLE = re.compile(r"\b(?:El|L[aeo]s?|Il|Den|Un|LA|UN)(?= [A-Z])")
-_ELIDED_ARTICLE = re.compile(r"\bl'(?=\w)")
+ARTICLES = ("a", "an", "the")  # only English ones: those of other languages are ordinary words in yet others
 #: Dashes, the typographic apostrophe, and the Arabic separators in numbers and lists.
 _TO_ASCII = {
     **dict.fromkeys((0x2212, *range(0x2010, 0x2015)), "-"),
@@ -58,7 +51,8 @@ _PROTECTED = re.compile("[\ue000-\ue01f]")
 _RESTORE = str.maketrans({protected: mark for mark, protected in _PROTECT.items()})
 #: A percent sign, the minus before a variable, bracket or root, and the minus of a grade such as "A-".
 _UNARY = re.compile(
-    r"(?<=\d) ?[%\u2030]|(?<![\w)\]-])(?<![\w)\]] )-(?=[a-z](?![a-z])|[(\\\u221a\u221e\u03b1-\u03c9])"
+    r"(?<=\d) ?[%\u2030]|[%\u2030](?= ?-?\d)"
+    r"|(?<![\w)\]-])(?<![\w)\]] )-(?=[a-z](?![a-z])|[(\\\u221a\u221e\u03b1-\u03c9])"
     r"|(?<=\b[a-z])-(?=[*.]*$)"
 )
 _BINARY = re.compile(r"(?:(?<=(?<![a-z])[a-z])|(?<=[\d)])) ?([-+*/^=<>]) ?(?=[a-z](?![a-z])|[\d(])")
@@ -73,7 +67,7 @@ def plain_text(text: str) -> str:
     return plain_form(_WIDE_PUNCTUATION.sub(r"\g<0> ", text)).translate(_TO_ASCII)
 
 
-def words_of(one: str, other: str) -> tuple[list[str], list[str]]:
+def words_of(one: str, other: str, articles: tuple[str, ...] = ARTICLES) -> tuple[list[str], list[str]]:
     """Return the normalized words of two strings, skipping any step that would leave one of them without any."""
     texts = _with_common_numerals(_plain(one), _plain(other))
     if "\u0131" in one + other and "I" in one + other:  # Turkish has that as the capital of its dotless letter
@@ -81,7 +75,6 @@ def words_of(one: str, other: str) -> tuple[list[str], list[str]]:
     words = [split_words(_without_punctuation(text), with_symbols=True) for text in texts]
     if any(text.strip() and not own for text, own in zip(texts, words, strict=True)):
         return texts[0].split(), texts[1].split()
-    articles = _ARTICLES.difference(map(str.lower, _NOT_AN_ARTICLE.findall(f"{one}\n{other}")))
     first, second = ([word for word in own[:-1] if word not in articles] + own[-1:] for own in words)
     return first, second
 
@@ -126,8 +119,6 @@ def _without_punctuation(text: str) -> str:
     if _DIGIT.search(text):
         text = _SIGN.sub(_PROTECT["-"], _POINT.sub("0" + _PROTECT["."], text))
         text = _WITHIN.sub(lambda found: _PROTECT.get(found[0], found[0]), text)
-    if "'" in text:
-        text = _ELIDED_ARTICLE.sub("le ", text)
     if not text.isascii():
         text = _OTHER_SYMBOL.sub(_space_for_punctuation, text)
     text = _PUNCTUATION.sub("", text)

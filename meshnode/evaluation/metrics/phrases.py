@@ -48,8 +48,9 @@ NONE = _any_of(
     "none|neither|keine|aucune?|ningun[ao]|nenhuma?|nessun[ao]|никакой|hiçbiri|कोई नहीं|لا شيء", "都不|없|ไม่มี"
 )
 AND_OR = _any_of(
-    "and/or|and|or|as well as|und|oder|et|ou|y|o|e|и|или|ve|veya|और|या|أو|و",
-    "或者|或|和|と|または|か|또는|와|과|หรือ|และ",
+    "and/or|and|or|as well as|und|oder|et|ou(?: bien)?|y|o(?: bien)?|oppure|e|и|или|либо|ve|veya|ya da|(?:ve)?yahut"
+    "|और|या|अथवा|أو|أم|و",
+    "或者|或是|或|还是|還是|和|と|または|あるいは|もしくは|か|또는|혹은|와|과|หรือ|และ",
 )
 BECAUSE = _any_of(
     "because|since|as|both|depending|weil|car|parce|porque|perché|потому|çünkü|क्योंकि|لأن", "因为|因為|です|입니다|เพราะ"
@@ -64,19 +65,38 @@ THEREFORE = _any_of(
 #: Turns a word of a script without spaces into its opposite, as "in" does to "incorrect".
 NEGATING_PREFIXES = ("不", "非", "无", "無", "没", "沒", "未", "불", "비", "ไม่")
 
+MINUS = _any_of(
+    "minus|negative|moins|menos|meno|минус|eksi|negatif|माइनस|ऋणात्मक|سالب|ناقص",
+    "负|負|零下|マイナス|마이너스|영하|(?:ติด)?ลบ",
+)
+#: Makes a following `MINUS` mean "at least" or "more or less".
+BEFORE_NO_SIGN = _any_of("a[lou]|lo|pelo|plus(?: or| ou)?|m[aá]s o|mais ou|più o|плюс|artı", "正|プラス|บวก")
+#: Joins the parts of one number in Portuguese and Arabic: "2 milhões e 500 mil".
+NUMBER_AND = _any_of("e|و")
+
 SCALES = {
     1e2: _any_of("hundred|hundert|सौ", "百(?!分)|백|ร้อย(?!ละ)"),
     1e3: _any_of(
-        "thousand|tausend|mille|mil|mila|тысяч[аиу]?|тыс|हज़?ार|ألف|آلاف", "千(?![克米瓦卡焦伏帕赫])|천|พัน(?!ธ)"
+        "thousand|tausend|tsd|mille|milliers?|mil|mila|тысяч[аиу]?|тыс|bin(?:dir)?(?! ich)|हज़?ार|[أا]لفا?|آلاف",
+        "千(?![克米瓦卡焦伏帕赫])|천|พัน(?!ธ)",
     ),
     1e4: "[万萬만]|หมื่น",
     1e5: _any_of("lakhs?|लाख", "แสน"),
     1e6: _any_of(
-        "million(?:en|s)?|mio|millón|millones|milhão|milhões|milion[ei]|миллион(?:а|ов)?|млн|milyon|مليون|ملايين", "ล้าน"
+        "million(?:en|s)?|mio|millón|millones|milhão|milhões|milion[ei]|миллион(?:а|ов)?|млн|mln|milyon(?:dur)?|मिलियन"
+        "|مليونا?|ملايين",
+        "ล้าน",
     ),
     1e7: _any_of("crores?|करोड़?"),
     1e8: "[亿億억]",
-    1e9: _any_of("billion|milliard(?:en?|s)?|mrd|bilhão|bilhões|miliard[oi]|миллиард(?:а|ов)?|млрд|milyar|अरब|مليار"),
-    1e12: _any_of("trillion|billionen|billón|billones|trilhão|trilhões|триллион(?:а|ов)?|трлн|trilyon"),
+    1e9: _any_of(
+        "billion|milliard(?:en?|s)?|mrd|millardos?|bilhão|bilhões|miliard[oi]|mld|миллиард(?:а|ов)?|млрд|milyar(?:dır)?"
+        "|अरब|बिलियन|مليار(?:ات?)?"
+    ),
+    1e11: _any_of("खरब"),
+    1e12: _any_of(
+        "trillion|billionen|billón|billones|trilhão|trilhões|триллион(?:а|ов)?|трлн|trilyon(?:dur)?|تريليون",
+        r"兆(?![字瓦赫帕比])|조(?= ?원| ?\d+[천억])",
+    ),
 }
 SCALE = f"(?:{'|'.join(SCALES.values())})"

@@ -32,10 +32,10 @@ LANGUAGES = {
     "de": Language("Gießen", "„GIESSEN“", "Siegen", "Die Stadt heißt {}.", "Die Antwort lautet {} nach 3 Schritten.",
                    "2,5 Millionen", "Die Antwort ist {}, obwohl C passt.",
                    "C ist falsch, bleibt {}.", "Antwort: A oder B."),
-    "fr": Language("Égypte", "L’égypte !", "Éthiopie", "C'est la capitale d'{}.", "La réponse est {} en 3 étapes.",
+    "fr": Language("Égypte", "égypte !", "Éthiopie", "C'est la capitale d'{}.", "La réponse est {} en 3 étapes.",
                    "2,5 millions", "La réponse correcte est {}, même si C va.",
                    "C'est {}, pas C.", "Réponse : A ou B."),
-    "es": Language("Perú", "¡el PERÚ!", "Pero", "¿Es {}? Sí.", "La respuesta es {} en 3 pasos.",
+    "es": Language("Perú", "¡PERÚ!", "Pero", "¿Es {}? Sí.", "La respuesta es {} en 3 pasos.",
                    "2,5 millones", "La respuesta es la {}, aunque C sirve.", "Es {} y no C.", "Respuesta: A o B."),
     "ru": Language("Москва", "«москва»", "Москит", "Столица — {}.", "Ответ: {} за 3 шага.",
                    "2,5 млн", "Правильный ответ — {}, хотя C близко.", "Я думаю, {}, а не C.", "Ответ: A или B."),
@@ -117,7 +117,24 @@ def test_choices(language):
         (choice, "D", "Déjà vu", 0),
         (exact, "", "<think>cut off", 0),
         (f1, "", "<think>cut off", 0),
-        (exact, "Eiffelturm", "der Eiffelturm", 1),
+        (contains, "A vitamini", "C vitamini", 0),
+        (contains, "A grubu", "Kan: B grubu", 0),
+        (contains, "A grubu", "Kan: A grubu", 1),
+        (contains, "A team", "B team", 0),
+        (contains, "A team", "The answer is B team.", 0),
+        (contains, "Plan A works", "Plan works, a plan B works", 0),
+        (contains, "The Who", "Doctor Who", 0),
+        (contains, "the Nile", "Nile, I think.", 1),
+        (contains, "the Nile", "The answer is Nile.", 1),
+        (contains, "the Nile", "", 0),
+        (contains, "el çantası", "sırt çantası", 0),
+        (contains, "il merkezi", "ilçe merkezi", 0),
+        (contains, "un", "Tuz ve un gerekir", 1),
+        (contains, "Égypte", "L’Égypte", 1),
+        (exact, "un çorbası", "çorbası", 0),
+        (exact, "der See", "die See", 0),
+        (exact, "%5", "5", 0),
+        (exact, "%5", "5%", 1),
         (exact, "vitamin A", "vitamin", 0),
         (exact, "thé vert", "vert", 0),
         (exact, "kır", "kir", 0),
@@ -137,6 +154,37 @@ def test_choices(language):
 )
 def test_single_cases(metric, label, response, expected):
     assert scored(metric, label, response) == expected
+
+
+NUMBERS = {
+    3000: ["3 bin", "Cevap 3 bindir.", "3 Tsd.", "3 milliers", "3 mila", "3 тыс.", "3 हजार", "3 آلاف", "3천", "3 พัน"],
+    2500: ["2 bin 500", "2 thousand 500", "2 mil e 500", "2 тысячи 500", "2 हज़ार 500", "2천 500", "2千500"],
+    2_500_000: [
+        "2 milyon 500 bin", "2 million 500 thousand", "2 Millionen 500 Tausend", "2 millions 500 mille",
+        "2 millones 500 mil", "2 milhões e 500 mil", "2 milioni e 500 mila", "2 млн 500 тыс.", "2 مليون و500 ألف",
+        "2.5 मिलियन", "2 ล้าน 5 แสน", "entre 2 milhões e 2,5 milhões",
+    ],
+    1.2e12: ["1兆2000億円", "1조 2000억 원", "12 खरब"],
+    -5: [
+        "eksi 5", "minus 5", "It is negative **5**.", "moins 5", "menos 5", "meno 5", "минус 5", "माइनस 5", "سالب 5",
+        "答案是负5", "零下5度", "マイナス5", "마이너스 5", "ติดลบ 5",
+    ],
+    2500.5: ["2 bin 500,5"],
+    -2000: ["eksi 2 bin"],
+    5: ["10 minus 5", "au moins 5", "Al menos 5", "pelo menos 5", "más o menos 5", "plus or minus 5"],
+    30: ["Mit 30 bin ich da"],
+}  # fmt: skip
+
+
+@pytest.mark.parametrize("value", NUMBERS)
+def test_words_for_scales_and_signs(value):
+    assert [one for one in NUMBERS[value] if not scored(number, value, one)] == []
+
+
+@pytest.mark.parametrize("word", ["ya da", "yahut", "ou bien", "oppure", "либо", "अथवा", "还是", "あるいは", "혹은"])
+def test_alternatives_are_no_choice(word):
+    for response in (f"A {word} B", f"Cevap: A {word} B."):
+        assert not any(scored(choice, one, response) for one in "AB")
 
 
 @pytest.mark.parametrize("label", ["1e999", "1.5,2.5,3", "三"])
