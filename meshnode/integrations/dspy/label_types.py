@@ -11,6 +11,7 @@ from types import NoneType
 from typing import Any, Literal, NamedTuple, get_args, get_origin
 from uuid import UUID
 
+from meshnode.core.run_warnings import EXAMPLE
 from meshnode.core.text.cell_values import parse_cell
 from meshnode.core.text.suggestions import other_case, spelling_in
 from meshnode.integrations.dspy.predictor_inputs import invalid_value_warning
@@ -80,7 +81,8 @@ def check_labels(written: Mapping[str, Any], outputs: Mapping[str, Any], predict
             except ValueError as error:
                 is_text = kinds[name] is str and label is not None  # built-in metrics compare any value as text
                 warnings = checked.typed_warnings if is_text else checked.warnings
-                warnings.append(invalid_value_warning(name, kinds[name], _explained(error, label, kinds[name])))
+                problem = invalid_value_warning(name, kinds[name], _explained(error, label, kinds[name]))
+                warnings.append(f'{problem}, or convert it in a metric with labels="written"{EXAMPLE}{label!r:.60}')
                 continue
         label = checked.values[column]
         value = predicted.get(name)

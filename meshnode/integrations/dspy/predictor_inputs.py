@@ -56,7 +56,7 @@ def typed_input(name: str, value: Any, annotation: Any, tools: Sequence[Any]) ->
 def invalid_value_warning(name: str, annotation: Any, error: ValueError) -> str:
     """Return the warning that a field's value does not fit its type."""
     shown = _type_name(annotation)
-    return f"a value of {name!r} is not a valid {shown} ({_reason(error)}), so it was left unchanged; check the data"
+    return f"a value of {name!r} is not a valid {shown} ({_reason(error)}), so it was left unchanged; correct the data"
 
 
 def _type_name(annotation: Any) -> str:

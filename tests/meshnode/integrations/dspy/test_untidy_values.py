@@ -65,6 +65,12 @@ def test_a_label_that_does_not_fit_warns_unless_it_is_taken_as_written(kind, val
     assert scored(program, label, with_labels(same, "written")) == (0, "")
 
 
+def test_the_warning_names_the_label_and_the_remedy():
+    for metric in ("exact@answer", with_labels(same, "typed")):
+        warning = scored(returning(True, bool), "evet", metric)[1]
+        assert """convert it in a metric with labels="written"; for example, 'evet'""" in warning
+
+
 @pytest.mark.parametrize(
     ("kind", "label", "description"),
     [
