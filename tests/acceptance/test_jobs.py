@@ -76,7 +76,9 @@ def test_a_job_runs_here_without_a_mesh_and_continues_after_its_budget(cluster, 
     stopped = laptop("submit --here --name first --budget-usd 0.02", "ask.py", code=1)
     assert "--reuse" in stopped.stderr
     assert 0 < model.billed(vendor) < 30
-    done = laptop("submit --here --name second --reuse first --out out --score score.json:f1", "ask.py").stdout
+    done = laptop(
+        "submit --here --name second --reuse first --budget-usd 1 --out out --score score.json:f1", "ask.py"
+    ).stdout
     assert "finished" in done
     assert re.search(r"score\W+0.875", done)
     assert ((laptop.folder / "out/done.txt").read_text(), model.billed(vendor)) == ("all answered\n", 30)

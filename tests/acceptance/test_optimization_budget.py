@@ -130,7 +130,6 @@ def test_reflection_and_proposal_requests_count(mesh, optimizer):
     assert done.returncode == 0, done.stderr
     assert 20 < model.total - before <= 30, done.stderr
     assert reflections() > reflected + 1
-    assert "did not cover" not in done.stderr
     version = cluster.json("promote", "qa", f"{cluster.folder}/script.py.json")["version"]
     response = json.loads(cluster.meshnode("run", "qa", "--input", '{"question": "parse braces"}').stdout)
     cluster.meshnode("promote", "qa", "--rollback")

@@ -27,7 +27,7 @@ from programs import PROGRAMS, model, same
 
 app = meshnode.App()
 app.lm(model)
-app.metric("same", labels="typed")(same)
+app.metric("same", labels="written")(same)
 for name, builder in PROGRAMS.items():
     app.program(name)(builder)
 """

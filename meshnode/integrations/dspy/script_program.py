@@ -41,7 +41,7 @@ from meshnode.integrations.dspy.search_arguments import ScriptTeacher
 from meshnode.integrations.dspy.structure import named_predictors
 from meshnode.integrations.dspy.wide_gepa import propose_whole
 from meshnode.integrations.dspy_patches import hooks, table
-from meshnode.integrations.dspy_patches.metering import refuse_unmetered_models
+from meshnode.integrations.dspy_patches.metering import require_metering, why_unpriced
 from meshnode.integrations.dspy_patches.requests import OBSERVER_SETTING
 from meshnode.models.limits.prices import cost_of
 from meshnode.optimization.demo_kinds import LARGER
@@ -83,7 +83,8 @@ class ScriptProgram:
     ) -> None:
         if budget_usd is not None:
             own = [one.lm or dspy.settings.lm for one in named_predictors(student).values()]
-            refuse_unmetered_models([*(models.values() or own), reflection_lm, teacher and teacher.settings.get("lm")])
+            lms = [*(models.values() or own), reflection_lm, teacher and teacher.settings.get("lm")]
+            require_metering(lms, why_unpriced)
         self.slots = slots
         self.inputs: list[str] = []
         self.demos = [_as_row(demo) for one in named_predictors(student).values() for demo in one.demos]

@@ -18,8 +18,8 @@ from meshnode.errors import MeshError
 from meshnode.integrations.dspy.journal import ForwardJournal
 from meshnode.integrations.dspy.link import Link
 from meshnode.integrations.dspy.replayed_models import MeshModels
-from meshnode.integrations.dspy_patches.evaluation_guard import guarded
-from meshnode.integrations.dspy_patches.metering import refuse_unmetered_models
+from meshnode.integrations.dspy_patches.evaluation_guard import Block, guarded
+from meshnode.integrations.dspy_patches.metering import require_metering, why_unmetered
 from meshnode.integrations.dspy_provider import charging_to
 from meshnode.mesh import Mesh
 from meshnode.models.limits.run_budget import note_budget, within_budget
@@ -50,6 +50,7 @@ class DspySession:
         self._budget_usd = budget_usd
         self._journal: ForwardJournal | None = None
         self._stack = ExitStack()
+        self._block = Block(None)
 
     @property
     def resumed(self) -> int:
@@ -73,11 +74,11 @@ class DspySession:
             budget_usd = self._journal.budget_usd
             note_budget(self._link.mesh, self.run, budget_usd is not None)
             if budget_usd is not None:
-                refuse_unmetered_models([dspy.settings.lm])
+                require_metering([dspy.settings.lm], why_unmetered)
                 limit = self._link.wait(self._set_limit(self._link.mesh, budget_usd))
                 stack.push(lambda *raised: self._link.wait(limit.__aexit__(*raised)))  # it adds advice to the error
             stack.enter_context(charging_to(self.run))
-            stack.enter_context(guarded())
+            self._block = stack.enter_context(guarded(is_session=True))
             self._stack = stack.pop_all()
         self._link.journal = self._journal
         return self
@@ -90,11 +91,12 @@ class DspySession:
 
     def _close_journal(self, kind: type[BaseException] | None, error: BaseException | None, *_: object) -> None:
         assert self._journal is not None, "the session must be entered first"
+        error = error or self._block.error
         if isinstance(error, Exception):
             self._journal.note_error(error)
         if self.is_over_budget and kind is None:  # the script or a bootstrap has caught it
             warn_of_outcome(f"run {self.run!r} is incomplete, and its later calls failed: {self._journal.budget_error}")
-        self._journal.close(done=kind is None and not self.is_over_budget)
+        self._journal.close(done=error is None and not self.is_over_budget)
 
     async def _set_limit(self, mesh: Mesh, budget_usd: float) -> AsyncExitStack:
         """Set the run's budget, and return an exit stack that removes it."""

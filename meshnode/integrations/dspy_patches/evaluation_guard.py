@@ -2,7 +2,7 @@
 
 DSPy gives an example that raises its `failure_score`, and GEPA and SIMBA catch the exception even earlier. So each
 example notes the failures of its model requests. It runs again while they are an outage, and if the outage lasts, its
-evaluation raises. MIPROv2 scores that exception too, so `guarded` raises it again at the end of a block.
+evaluation raises. MIPROv2 scores that exception too, so `guarded` raises it again at the end of a search.
 """
 
 from __future__ import annotations
@@ -34,30 +34,44 @@ class _Attempt:
 
 
 @dataclass
-class _Block:
-    """error: why an evaluation in the block has no score."""
+class Block:
+    """A session, a search or a single evaluation. error: why an evaluation in it has no score."""
 
+    session: Block | None
+    is_session: bool = False
     error: MeshError | None = None
 
+    def fail(self, error: MeshError) -> None:
+        """End the block's evaluations."""
+        self.error = error
+        if self.session is not None:
+            self.session.error = error
 
-_block: ContextVar[_Block | None] = ContextVar("guarded block", default=None)
+
+_block: ContextVar[Block | None] = ContextVar("guarded block", default=None)
 
 
 @contextmanager
-def guarded() -> Iterator[None]:
-    """Guard all of DSPy's parallel work in a block, and charge it to the user. Raises even an error that it caught."""
+def guarded(*, is_session: bool = False) -> Iterator[Block]:
+    """Guard all of DSPy's parallel work in a block, and charge it to the user. A search raises even a caught error."""
     outer = _block.get()
-    block = outer or _Block()
-    _block.set(block)
     outer_user = run_user.get()
+    block = Block(None, is_session=True) if is_session else _search_block()
+    _block.set(block)
     run_user.set(paying_user())
     try:
-        yield
-    finally:
-        _block.set(outer)  # not a token, because a notebook may end the block in another context
+        yield block
+    finally:  # without tokens, because a notebook may end the block in another context
+        _block.set(outer)
         run_user.set(outer_user)
-    if block.error is not None:
+    if block.error is not None and not is_session:
         raise block.error
+
+
+def _search_block() -> Block:
+    """Return the block of the enclosing search, or else a new one."""
+    outer = _block.get()
+    return Block(outer) if outer is None or outer.is_session else outer
 
 
 def note_failure(failure: TaskError | None) -> None:
@@ -87,10 +101,9 @@ def _compile(original: Callable[..., Any], *args: Any, **options: Any) -> Any:
 
 
 def _execute(original: Callable[..., Any], executor: Any, function: Callable[[Any], Any], data: Any) -> Any:
-    block = _block.get()
-    if block is None and not (executor.compare_results and is_connected()):  # only `dspy.Evaluate` compares
+    if _block.get() is None and not (executor.compare_results and is_connected()):  # only `dspy.Evaluate` compares
         return original(executor, function, data)
-    block = block or _Block()
+    block = _search_block()
     results = original(executor, _Examples(function, block).run, data)
     if block.error is not None:
         raise block.error
@@ -100,7 +113,7 @@ def _execute(original: Callable[..., Any], executor: Any, function: Callable[[An
 class _Examples:
     """Runs the examples of one evaluation, from several threads."""
 
-    def __init__(self, function: Callable[[Any], Any], block: _Block) -> None:
+    def __init__(self, function: Callable[[Any], Any], block: Block) -> None:
         self._function = function
         self._block = block
         self._user = paying_user()
@@ -117,9 +130,9 @@ class _Examples:
                 return result
             deadline = deadline or time.monotonic() + failures.OUTAGE_WAIT_S
             if (used_up := failures.budget_error_of(failure)) is not None:
-                self._block.error = used_up
+                self._block.fail(used_up)
             elif time.monotonic() >= deadline or not (self._has_succeeded or failures.may_pass(failure)):
-                self._block.error = failures.outage_error(failure)
+                self._block.fail(failures.outage_error(failure))
             else:
                 delay_s = backoff_delay(delay_s, failures.MAX_DELAY_S, minimum=failures.FIRST_DELAY_S)
                 time.sleep(delay_s)

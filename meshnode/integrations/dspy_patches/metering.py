@@ -54,14 +54,23 @@ def why_unmetered(lm: Any) -> str:
         return ""
     if has_mesh_key(lm):
         return f"{lm.model}: it calls a gateway with a key of its own; use dspy.LM('mesh/NAME')"
-    return "" if _is_local(lm) or find_listed(str(lm.model), server_of(lm)) else f"{lm.model}: {UNPRICED}"
+    return why_unpriced(lm)
 
 
-def refuse_unmetered_models(models: Iterable[Any]) -> None:
+def why_unpriced(lm: Any) -> str:
+    """Like `why_unmetered`, for a budget that only needs a price."""
+    if is_mesh_model(lm) or isinstance(lm, dspy.utils.DummyLM) or _is_local(lm):
+        return ""
+    return "" if find_listed(str(lm.model), server_of(lm)) else f"{lm.model}: {UNPRICED}"
+
+
+def require_metering(models: Iterable[Any], find_gap: Callable[[Any], str]) -> None:
     """Raise before a run with a budget starts, if a hook is missing or the budget cannot limit one of these models."""
     hooks.require(table.METERING)
+    if job_hook() is not None:  # the job's gateway has every request, and its own prices
+        return
     for lm in models:
-        if lm is not None and (gap := why_unmetered(lm)):
+        if lm is not None and (gap := find_gap(lm)):
             raise uncovered_error(gap)
 
 

@@ -27,7 +27,8 @@ async def respond(request, write, is_known=False):
 
 
 def route(inputs, session, state=None):
-    assert "mesh_model" not in (state or {})
+    if "mesh_model" in (state or {}):  # pytest would rewrite an assertion here, but not in the workers
+        raise ValueError("the program must not see its model")
     demos = "".join(json.dumps(demo) + "\n" for demo in (state or {}).get("demos", ()))
     return {"answer": session.models.chat("big", demos + inputs["text"]).text}
 

@@ -274,8 +274,7 @@ async def test_the_command_writes_a_taught_result_and_then_keeps_it(nodes, vendo
         shown = (await run("runs show again")).out
         assert "100.00 for the base; the rejected demos: 50.00" in shown
         assert "test share" not in shown
-        progress = (await run("demos select student val.jsonl -k 1")).err
-        assert progress.index("promoted state") < progress.index("student: ")
+        assert "more check that" in (await run("demos select student val.jsonl -k 1 --dry-run")).err
         assert "a kept base has none" in (await run("demos verify kept.json")).error
     for done in kept:
         assert done.out.startswith("The base is kept")

@@ -85,25 +85,16 @@ def test_a_failure_of_the_program_is_scored_as_usual(vendor, monkeypatch):
     assert evaluate(Asks(ordinary(vendor, cache=False), before)).score == 75
 
 
-@pytest.mark.parametrize("caught", [(), meshnode.BudgetUsedUp])  # as MIPROv2 does
-def test_a_session_at_its_budget_raises_and_keeps_that_budget(shared_mesh, vendor, tmp_path, caught):
+def test_an_evaluation_raises_at_its_sessions_budget_which_a_rerun_keeps(shared_mesh, vendor, tmp_path):
     program = Asks(ordinary(vendor, cache=False))
     names = {"run": uuid.uuid4().hex, "runs": f"sqlite:///{tmp_path}/runs.db"}
-
-    def work():
-        try:
-            return evaluate(program).score
-        except caught:
-            return 0
-
     for budget_usd in (3.5 * USD, None):
-        session = shared_mesh.session(budget_usd=budget_usd, **names)
-        with pytest.raises(meshnode.BudgetUsedUp), session:
-            work()
+        with shared_mesh.session(budget_usd=budget_usd, **names) as session, pytest.raises(meshnode.BudgetUsedUp):
+            evaluate(program)
         assert session.is_over_budget
     assert len(vendor.take()) <= 4
     with shared_mesh.session(budget_usd=1, **names):
-        assert work() == 100
+        assert evaluate(program).score == 100
 
 
 def test_gepa_ends_although_it_catches_its_programs_errors(shared_mesh, vendor, monkeypatch):

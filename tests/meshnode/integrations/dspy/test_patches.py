@@ -230,9 +230,8 @@ def test_workers_refuse_a_budget_after_a_module_is_renamed(vendor, tmp_path):
             wait_until(lambda: any(one.slots for one in mesh.members()), "a worker")
             for program in ("module", "function", "free"):
                 vendor.take()
-                refused = []
-                mesh.evaluate(program, rows, metric="judge", budget_usd=1, on_row=refused.append)
-                assert LACKS in str(refused[0].error)
+                with pytest.raises(meshnode.BudgetUsedUp, match=re.escape(LACKS)):
+                    mesh.evaluate(program, rows, metric="judge", budget_usd=1)
                 assert not vendor.take()
                 result = mesh.evaluate(program, rows, metric="judge")
                 assert result.score == 100

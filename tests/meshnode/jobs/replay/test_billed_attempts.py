@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from meshnode.errors import RemoteError, Unreachable
+from meshnode.errors import MeshError, RemoteError, Unreachable
 from meshnode.jobs.replay import sender
 from meshnode.jobs.replay.probes import PROMPT, minimal_probe
 from meshnode.models.middleware import attempt_limit
@@ -134,11 +134,12 @@ async def test_outside_a_job_each_repeat_costs_one_attempt_until_the_request_is_
 
 
 @pytest.mark.slow
-async def test_the_attempts_of_a_row_stay_within_the_bound() -> None:
+async def test_the_attempts_of_a_row_stay_within_the_bound(monkeypatch) -> None:
+    monkeypatch.setattr("meshnode.evaluation.outages.UNCONFIRMED_WAIT_S", 0)  # each retry then is one more
     rows = [{"question": question, "answer": "x"} for question in ("fine", "poison", "good")]
     async with Stub(failing_on_poison(FAILURES["500"])) as server, node_with_workers(server) as node:
-        result = await node.evaluate("waits", rows, metric="exact", wait_out_outages=True)
-    assert result.failed == 1
+        with pytest.raises(MeshError, match="keeps failing on example 1"):
+            await node.evaluate("waits", rows, metric="exact", wait_out_outages=True)
     assert POLICY.attempts < attempts(server) <= BOUND
 
 

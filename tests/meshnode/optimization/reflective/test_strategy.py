@@ -103,7 +103,7 @@ def test_resuming_after_the_budget_repeats_no_request(optimize, model):
     assert 1 < len(first.trials) < len(whole.trials)
     assert first.spent.usd <= whole.spent.usd * 0.6
     assert first.held_out.examples == len(TEST), "the search leaves enough for the test"
-    second = optimize(**options, run=first.run)
+    second = optimize(**options, run=first.run, budget_usd=whole.spent.usd * 100)
     assert [trial.candidate for trial in second.trials] == [trial.candidate for trial in whole.trials]
     assert model.requests == {"big": requests["big"], "small": requests["small"] + len(TEST)}  # the first best's test
 
