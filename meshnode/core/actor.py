@@ -1,4 +1,4 @@
-"""Who the current code acts for: the sender of an HTTP request, a job's submitter, or this process's Unix user."""
+"""The current actor: the sender of an HTTP request, a job's submitter, or this process's Unix user."""
 
 from __future__ import annotations
 

@@ -13,8 +13,8 @@ from typing import Any
 from meshnode.core.run_warnings import WARNINGS, sanitized
 from meshnode.core.text.counts import counted
 from meshnode.core.text.json_text import from_json, to_json
-from meshnode.programs.tasks.observation import Fact, fact
-from meshnode.programs.tasks.result import TaskReply
+from meshnode.programs.tasks.observation import fact
+from meshnode.programs.tasks.result import Fact, TaskReply
 
 MAX_NAMES = 2000
 MAX_VALUES = 20  # per name

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeAlias
 
 import msgspec
 
@@ -11,12 +11,14 @@ from meshnode.account import Account
 from meshnode.core.text.redaction import redacted_message
 from meshnode.core.tracebacks import describe_exception
 from meshnode.errors import BudgetUsedUp, MeshError, to_fault
-from meshnode.programs.tasks.observation import Fact
 from meshnode.recovery import Reason
 
 MAX_CAUSES = 20
 #: The code of a task that exceeded its timeout with no server to blame.
 OWN_TIMEOUT = "task_timeout"
+
+#: Something that a result depends on: its kind, its name and its value as JSON.
+Fact: TypeAlias = tuple[str, str, str]
 
 
 class TaskError(msgspec.Struct, array_like=True, frozen=True):

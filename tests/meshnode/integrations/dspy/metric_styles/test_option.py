@@ -37,13 +37,13 @@ def test_an_optimization(source, labels, metric, mesh, tmp_path):
 def test_a_selection(source, metric, mesh, tmp_path):
     chosen = mesh.demos.select("read", data_of(source, tmp_path, ROWS)[0], metric=metric, k=1, runs=24)
     assert chosen.scores == [1]
-    assert "Error" not in str(chosen.warnings)
+    assert "Error" not in " ".join(chosen.warnings)
 
 
 def test_a_selection_warns_of_a_label_that_it_never_scores(mesh):
     rows = [ROWS[0] | {"mood": "sad"}, *ROWS[1:]]
     chosen = mesh.demos.select("read", rows, metric="lowercase.written", k=1, runs=24)
-    assert "'mood' is not a valid" in str(chosen.warnings)
+    assert "'mood' is not a valid" in " ".join(chosen.warnings)
 
 
 def test_rescoring(mesh, tmp_path):
