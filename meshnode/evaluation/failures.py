@@ -30,9 +30,14 @@ def is_infrastructure_failure(error: TaskError | None) -> bool:
     return names_model_failure(error.type, error.message) or category_of_name(error.type) in _INFRASTRUCTURE
 
 
+def category_of_error(error: TaskError) -> Category:
+    """Return the category of an error's code, or of its type if an old row has none."""
+    return category_of_name(error.code or error.type)
+
+
 def may_pass(error: TaskError) -> bool:
     """Whether waiting may help. Before any success, a rejected key or an unreachable server is likely a setting."""
-    return category_of_name(error.code or error.type).retry is Retry.LATER
+    return category_of_error(error).retry is Retry.LATER
 
 
 def summarize(error: TaskError) -> str:

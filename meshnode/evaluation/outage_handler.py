@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from meshnode.core.serialization import pack
 from meshnode.errors import AppError, MeshError
-from meshnode.evaluation.failures import is_infrastructure_failure, may_pass, outage_error, summarize
+from meshnode.evaluation.failures import category_of_error, is_infrastructure_failure, may_pass, outage_error, summarize
 from meshnode.evaluation.outages import PROBES, Accept, GiveUp, OutageDetector, Pause, Probe, Stage, Start
 from meshnode.evaluation.pending import PendingExample
 from meshnode.evaluation.results import Row
@@ -20,7 +20,7 @@ from meshnode.evaluation.scheduler.effects import Effect
 from meshnode.evaluation.scheduler.plan import Plan
 from meshnode.programs.tasks.observation import TaskOptions
 from meshnode.programs.tasks.result import TaskError
-from meshnode.recovery import Category, Reason, category_of_name
+from meshnode.recovery import Category, Reason
 
 PROBE = -1  # a probe's index in the plan
 
@@ -96,8 +96,9 @@ class OutageHandler:
     def is_final(self, row: Row) -> bool:
         """Record an attempt's outcome, and return whether it is the example's row."""
         pending = self._pending[row.index]
-        error = row.error or self.caught_error(row) or self._error_of_further_metric(pending)
-        stage = "program" if self.caught_error(row) else _stage_of(row)
+        caught = self.caught_error(row)
+        error = row.error or caught or self._error_of_further_metric(pending)
+        stage = "program" if caught else _stage_of(row)
         if row.index == PROBE:
             del self._pending[PROBE]
             self.detector.probed(error, stage)
@@ -112,7 +113,7 @@ class OutageHandler:
             return False
         may_hold = self.must_pass(error) or self._may_hold(error)
         # If a server fails only on this prompt, the program's own fallback is its answer.
-        must_pass = self.must_pass(error) and (row.error is not None or _category_of(error) is not Category.FAILED)
+        must_pass = self.must_pass(error) and (row.error is not None or category_of_error(error) is not Category.FAILED)
         if must_pass and self._has_waited_for(error, pending):
             self.hopeless = outage_error(error)
         if not self.detector.failed(row.index, error, stage, self._clock(), may_hold=may_hold, must_pass=must_pass):
@@ -132,12 +133,12 @@ class OutageHandler:
         if not self._is_trial:
             return True
         # A server that passes the probes may well fail on a candidate's prompt, which must not end the search.
-        return bool(self._good) and _category_of(error) is not Category.FAILED
+        return bool(self._good) and category_of_error(error) is not Category.FAILED
 
     def _has_waited_for(self, error: TaskError, pending: PendingExample) -> bool:
         """Return whether the gateway has already waited for an overloaded server as long as the run would."""
         waited_s = 0.0 if pending.reply is None else pending.reply.waited_s
-        return waited_s > (self._max_wait_s or math.inf) and _category_of(error) is Category.BUSY
+        return waited_s > (self._max_wait_s or math.inf) and category_of_error(error) is Category.BUSY
 
     def _may_hold(self, error: TaskError) -> bool:
         if self._waits:
@@ -213,10 +214,6 @@ class OutageHandler:
             if row is not None and (pending.kept is not None or (self.hopeless and row.error is not None)):
                 error = row.error or TaskError("MeshError", "a further metric failed", code=MeshError.code)
                 yield replace(row, score=0.0, error=replace(error, is_provisional=True))
-
-
-def _category_of(error: TaskError) -> Category:
-    return category_of_name(error.code or error.type)
 
 
 def _stage_of(row: Row) -> Stage:

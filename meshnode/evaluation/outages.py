@@ -23,12 +23,13 @@ from meshnode.evaluation.failures import (
     FIRST_DELAY_S,
     MAX_DELAY_S,
     OUTAGE_WAIT_S,
+    category_of_error,
     is_infrastructure_failure,
     may_pass,
     summarize,
 )
 from meshnode.programs.tasks.result import TaskError
-from meshnode.recovery import Category, Reason, category_of_name
+from meshnode.recovery import Category, Reason
 
 MAX_PROBE_DELAY_S = 60.0  # the delay is MAX_DELAY_S, or a tenth of the outage so far
 BURST = 5  # held failures that trigger a probe; doubles each time the examples turn out to be bad
@@ -151,7 +152,7 @@ class OutageDetector:
         # Before any success, a rejected key needs no investigation to be worth showing.
         suspected = self._last_error if self._attempts and not (self._successes or self.good) else None
         cause = self._cause or suspected
-        if cause is not None and category_of_name(cause.code or cause.type) is Category.ACCESS:
+        if cause is not None and category_of_error(cause) is Category.ACCESS:
             return f"waiting for a working API key: {summarize(cause)}"
         if self._cause is not None:
             return f"waiting out an outage: {summarize(self._cause)}"
