@@ -9,12 +9,14 @@ from collections import Counter
 from types import SimpleNamespace
 
 import pytest
+from msgspec.structs import replace
 
 import meshnode
 import meshnode.runs
 from meshnode.errors import AppError, BudgetUsedUp, MeshError
 from meshnode.evaluation import failures, outages
 from meshnode.evaluation.scheduler import executor, node_tracker, row_limit
+from meshnode.models.routing import dispatch
 from meshnode.programs.app import load_app
 from meshnode.programs.tasks.result import TaskReply
 from tests.meshnode.models.stub import Stub, completion, silence, whole
@@ -255,6 +257,25 @@ async def test_a_programs_fallback_during_an_outage_is_not_scored(nodes, monkeyp
             assert "no score" in run.warnings[-1]
         world.bad.clear()
         assert (await node.evaluate("falls_back", ROWS, cache=False, run="last")).score == 100
+
+
+async def test_a_run_ends_once_the_gateway_has_waited_for_a_busy_server(nodes, monkeypatch):
+    waits = []
+    wait = dispatch.request_with_retry
+
+    def short_wait(call, choose, policy, *more):
+        waits.append(call.body)
+        return wait(call, choose, replace(policy, total_s=1.5, longest_pause_s=0.1), *more)
+
+    async with Stub(YES) as stub:
+        node = await nodes.start("a", app=load_app(ASKS), workers=1, models=models(stub))
+        await node.evaluate("asks", ROWS[:1])  # the worker's first request imports the client
+        monkeypatch.setattr(failures, "OUTAGE_WAIT_S", 0.01)
+        monkeypatch.setattr(dispatch, "request_with_retry", short_wait)
+        stub.answer_by(whole(503, {"error": {"message": "overloaded"}}))
+        with pytest.raises(MeshError, match="no score, because a server"):
+            await node.evaluate("asks", ROWS[1:2])
+        assert len(waits) == 1
 
 
 async def test_a_run_whose_rows_all_failed_has_failed(nodes, app):

@@ -11,26 +11,39 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
 from contextvars import ContextVar
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 import dspy
 
 from meshnode.core.backoff import backoff_delay
 from meshnode.core.task_context import paying_user, run_user
-from meshnode.errors import MeshError
+from meshnode.errors import MeshError, MeshTimeout
 from meshnode.evaluation import failures
 from meshnode.integrations.dspy_provider import is_connected
 from meshnode.programs.tasks.result import TaskError
+from meshnode.recovery import Category, Reason
 
 _SETTING = "_mesh_attempt"  # takes an example's `_Attempt` to DSPy's threads; the "_" prefix keeps it local
 
 
 @dataclass
 class _Attempt:
-    """One run of an example. failure: that of a model request, unless the program is to blame."""
+    """One run of an example.
+
+    failure: that of a model request, unless the program is to blame. open_requests: when each of those began.
+    """
 
     failure: TaskError | None = None
+    began_at: float = field(default_factory=time.monotonic)
+    open_requests: list[float] = field(default_factory=list)
+
+    def failure_behind(self, error: Exception) -> TaskError | None:
+        """Describe the example's exception, unless the program is to blame. See `TaskRequests.timeout_cause`."""
+        halfway = (self.began_at + time.monotonic()) / 2
+        if isinstance(error, MeshTimeout) and min(self.open_requests, default=halfway) < halfway:
+            return TaskError.from_exception(error)
+        return self.failure or failure_of(error)
 
 
 @dataclass
@@ -75,10 +88,25 @@ def _search_block() -> Block:
 
 
 def note_failure(failure: TaskError | None) -> None:
-    """Record a `failure_of` a model request or a remote call for the current example, if there is one."""
+    """Record a `failure_of` a remote call for the current example, if there is one."""
     attempt: _Attempt | None = dspy.settings.get(_SETTING)
     if attempt is not None and failure is not None:
         attempt.failure = failure
+
+
+@contextmanager
+def model_request() -> Iterator[None]:
+    """Record a request for the current example. One that a timeout interrupts stays open."""
+    attempt: _Attempt = dspy.settings.get(_SETTING) or _Attempt()
+    began_at = time.monotonic()
+    attempt.open_requests.append(began_at)
+    try:
+        yield
+    except Exception as error:
+        attempt.open_requests.remove(began_at)
+        attempt.failure = failure_of(error) or attempt.failure
+        raise
+    attempt.open_requests.remove(began_at)
 
 
 def has_failure() -> bool:
@@ -89,7 +117,7 @@ def has_failure() -> bool:
 
 def failure_of(error: BaseException) -> TaskError | None:
     """Describe an exception if it comes from an outage or a used-up budget."""
-    if isinstance(error, MeshError) and isinstance(error, TimeoutError):  # the example's own timeout
+    if isinstance(error, MeshTimeout) and error.reason != Reason.OUTAGE:  # the example's own timeout
         return None
     failure = TaskError.from_exception(error)
     return failure if failures.budget_error_of(failure) or failures.is_infrastructure_failure(failure) else None
@@ -124,11 +152,14 @@ class _Examples:
         deadline = None
         delay_s = 0.0
         while self._block.error is None:
+            began_at = time.monotonic()
             result, failure = self._attempt(example)
             if failure is None:
                 self._has_succeeded = True
                 return result
-            deadline = deadline or time.monotonic() + failures.OUTAGE_WAIT_S
+            if deadline is None:
+                has_waited = failures.category_of_error(failure) is Category.BUSY  # in the gateway
+                deadline = (began_at if has_waited else time.monotonic()) + failures.OUTAGE_WAIT_S
             if (used_up := failures.budget_error_of(failure)) is not None:
                 self._block.fail(used_up)
             elif time.monotonic() >= deadline or not (self._has_succeeded or failures.may_pass(failure)):
@@ -145,7 +176,7 @@ class _Examples:
             with dspy.context(**{_SETTING: attempt}):
                 return self._function(example), attempt.failure
         except Exception as error:
-            if (failure := attempt.failure or failure_of(error)) is None:
+            if (failure := attempt.failure_behind(error)) is None:
                 raise
             return None, failure
         finally:

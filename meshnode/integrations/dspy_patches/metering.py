@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import time
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
@@ -36,8 +37,10 @@ from meshnode.models.responses.token_usage import usage_in
 from meshnode.models.responses.verdicts import verdict_of
 from meshnode.programs.adapters import is_worker_process
 from meshnode.programs.tasks.run_context import split_payer
+from meshnode.recovery import Category, category_of_status
 
 MAX_ERROR_CHARS = 4096
+LONG_WAIT_S = 60.0  # for an overloaded server; an earlier refusal may come from a full queue, which a retry can pass
 _MESH_KEY = "sk-mesh-"
 _LOCAL_PROVIDERS = ("ollama/", "ollama_chat/")  # their default server is on this machine
 _is_lowered = ContextVar("has a lowered output limit", default=False)
@@ -132,7 +135,7 @@ async def _admit_and_release(node: NodeServices, request: DirectRequest) -> Admi
 
 def _attempt(original: Callable[..., Any], lm: Any, call: Any, engine: Any, *args: Any) -> None:
     if (node := _metering_node(lm)) is None or not node.may_block():
-        with _as_inner_run(), _tracked(lm, args[-1]):
+        with _as_inner_run(), _tracked(lm, args[-1]), _without_second_wait(lm, args[-2]):
             original(lm, call, engine, *args)
         return
     with _awaited(node, lm, _request_admission(node, lm, call, engine, *args)) as requested:
@@ -148,7 +151,7 @@ def _attempt(original: Callable[..., Any], lm: Any, call: Any, engine: Any, *arg
 
 async def _aattempt(original: Callable[..., Any], lm: Any, call: Any, engine: Any, *args: Any) -> None:
     if (node := _metering_node(lm)) is None:
-        with _as_inner_run(), _tracked(lm, args[-1]):
+        with _as_inner_run(), _tracked(lm, args[-1]), _without_second_wait(lm, args[-2]):
             await original(lm, call, engine, *args)
         return
     with _awaited(node, lm, _request_admission(node, lm, call, engine, *args)) as requested:
@@ -167,6 +170,19 @@ def _tracked(lm: Any, results: list[Any]) -> AbstractContextManager[None]:
     is_exempt = isinstance(lm, dspy.utils.DummyLM) or (is_mesh_model(lm) and is_worker_process())
     is_wanted = not is_exempt and hasattr(dspy.settings.usage_tracker, "add_cost")
     return _Attempt(lm, results).watched(reports_cost=True) if is_wanted else nullcontext()
+
+
+@contextmanager
+def _without_second_wait(lm: Any, state: Any) -> Iterator[None]:
+    """Keep DSPy from retrying a request for which the gateway has waited in vain. Vendors' SDKs obey a header."""
+    began_at = time.monotonic()
+    try:
+        yield
+    except Exception as error:
+        is_busy = category_of_status(getattr(error, "status", None) or 0) is Category.BUSY
+        if is_busy and is_mesh_model(lm) and time.monotonic() - began_at > LONG_WAIT_S:
+            state.retry_blocked = True
+        raise
 
 
 def _metering_node(lm: Any) -> NodeServices | None:

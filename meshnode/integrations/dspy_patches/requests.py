@@ -17,7 +17,7 @@ from typing import Any
 import dspy
 
 from meshnode.integrations.dspy_patches import hooks, table
-from meshnode.integrations.dspy_patches.evaluation_guard import failure_of, note_failure
+from meshnode.integrations.dspy_patches.evaluation_guard import failure_of, model_request
 from meshnode.integrations.dspy_patches.metering import arefuse_unmetered, is_not_about_lowered_limit, refuse_unmetered
 from meshnode.integrations.dspy_patches.upstream import is_mesh_model, is_request, readdressed
 from meshnode.integrations.dspy_provider import PREFIX
@@ -59,12 +59,11 @@ async def _acall(original: Callable[..., Any], lm: Any, /, *args: Any, **options
 @contextmanager
 def _noting_failure(lm: Any, observer: TaskObserver | None) -> Iterator[None]:
     try:
-        yield
+        with model_request():
+            yield
     except Exception as error:
-        failure = failure_of(error)
-        note_failure(failure)
         if observer is not None and not (is_mesh_model(lm) and is_worker_process()):  # its node knows better
-            observer.failure = failure or observer.failure
+            observer.failure = failure_of(error) or observer.failure
         raise
 
 

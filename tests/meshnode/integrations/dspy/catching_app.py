@@ -1,10 +1,14 @@
-"""A program for worker processes that calls its vendor directly, and hides its errors."""
+"""Programs for worker processes that call their vendor directly, and hide its errors."""
 
 import os
+import time
 
 import dspy
 
 import meshnode
+
+TIMEOUT_S = 3
+STUCK = -1
 
 app = meshnode.App()
 
@@ -21,3 +25,12 @@ class Catches(dspy.Module):
         except dspy.LMError:
             return dspy.Prediction(answer="unknown")
         return dspy.Prediction(answer="right")
+
+
+@app.program("limited", timeout_s=TIMEOUT_S)
+class Limited(Catches):
+    def forward(self, number):
+        prediction = super().forward(number)
+        if number == STUCK:
+            time.sleep(2 * TIMEOUT_S)
+        return prediction

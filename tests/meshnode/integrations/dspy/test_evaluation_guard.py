@@ -1,16 +1,23 @@
 """While a mesh is open, DSPy scores neither an outage nor a used-up budget."""
 
 import getpass
+import time
 import uuid
+from contextlib import ExitStack
 
 import dspy
 import pytest
+from msgspec.structs import replace
 
 import meshnode
 from meshnode.dspy import Optimize
 from meshnode.evaluation import failures
 from meshnode.integrations import dspy_provider
+from meshnode.integrations.dspy_patches import metering
+from meshnode.models.routing import dispatch
 from meshnode.programs.app import load_app
+from tests.meshnode.integrations.dspy import catching_app
+from tests.meshnode.integrations.dspy import vendor as vendor_module
 from tests.meshnode.integrations.dspy.direct_requests import ordinary
 from tests.meshnode.integrations.dspy.vendor import USD
 from tests.support.waiting import wait_until
@@ -155,6 +162,51 @@ def test_a_remote_program_that_catches_an_outage_is_neither_scored_nor_stored(
         with mesh.session(**names):
             assert evaluate(program).score == 100
         assert "here" not in mesh.dspy_statistics()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("place", ["here", "mesh"])
+def test_a_timeout_is_scored_only_if_no_model_has_hung(place, vendor, monkeypatch):
+    monkeypatch.setenv("GUARD_VENDOR", vendor.base)
+    hanging = iter([True])
+    respond = vendor_module._respond
+
+    def hang_once(*arguments):
+        if next(hanging, False):
+            time.sleep(2 * catching_app.TIMEOUT_S)
+        return respond(*arguments)
+
+    app = load_app("tests.meshnode.integrations.dspy.catching_app:app")
+    with ExitStack() as stack:
+        mesh = stack.enter_context(meshnode.connect(app=app, seeds=(), role="node", workers=int(place == "mesh")))
+        if place == "mesh":
+            mesh = stack.enter_context(meshnode.connect(mesh.members()[0].address, app=app))
+            wait_until(lambda: any("limited" in one.programs and one.slots for one in mesh.members()), "the program")
+        program = mesh.remote("limited")
+        dspy.Evaluate(devset=DEVSET[:1], metric=is_right)(program)  # the first request loads libraries
+        monkeypatch.setattr(vendor_module, "_respond", hang_once)
+        devset = [DEVSET[0], dspy.Example(number=catching_app.STUCK).with_inputs("number")]
+        scored = dspy.Evaluate(devset=devset, metric=is_right, num_threads=1)(program)
+        assert [score for _, _, score in scored.results] == [True, 0]
+        assert mesh.dspy_statistics()[place] == 4
+
+
+def test_an_evaluation_ends_after_the_gateways_one_wait_for_a_busy_server(vendor, monkeypatch):
+    monkeypatch.setattr(failures, "OUTAGE_WAIT_S", 0.1)
+    monkeypatch.setattr(metering, "LONG_WAIT_S", 0.1)
+    monkeypatch.setattr(vendor, "status", 503)
+    waits = []
+    wait = dispatch.request_with_retry
+
+    def short_wait(call, choose, policy, *more):
+        waits.append(call)
+        return wait(call, choose, replace(policy, total_s=1.0, longest_pause_s=0.1), *more)
+
+    monkeypatch.setattr(dispatch, "request_with_retry", short_wait)
+    models = {"busy": {"base": vendor.base}}
+    with meshnode.connect(seeds=(), models=models), pytest.raises(meshnode.MeshError, match="no score"):
+        evaluate(Asks(dspy.LM("mesh/busy", cache=False)))
+    assert len(waits) == 1
 
 
 def test_the_judge_of_a_function_counts_against_the_budget(vendor):
