@@ -1,16 +1,18 @@
 """Refuses a run before it starts, if a metric could misread its labels.
 
-A user's metric could if it lacks the option `labels`, and a label has another typed form. Only a worker knows the
-types, so it gets the examples. Where none responds, each row is still checked as it runs. For the built-in metrics, see
-`metrics.ambiguous_labels`.
+A user's metric could if it lacks the option `labels`, and a label has another typed form. A metric that needs the typed
+form could if a label has none. Only a worker knows the types, so it gets the examples. Where none responds, each row is
+still checked for the option as it runs. For other labels of the built-in metrics, see `metrics.ambiguous_labels`.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from typing import Any
+
+import msgspec
 
 from meshnode.core.serialization import pack, unpack
 from meshnode.core.spill_buffer import SpillBuffer
@@ -24,7 +26,7 @@ from meshnode.evaluation.dataset import (
     packed_with_original,
     serializable,
 )
-from meshnode.evaluation.metrics import is_built_in
+from meshnode.evaluation.metrics import compared_field, is_built_in
 from meshnode.evaluation.metrics.ambiguous_labels import with_checked_labels
 from meshnode.evaluation.metrics.arguments import is_users
 from meshnode.evaluation.metrics.results import Metrics, as_list
@@ -34,9 +36,9 @@ from meshnode.evaluation.scheduler.eligible_nodes import can_run
 from meshnode.evaluation.scheduler.messages import RunTask
 from meshnode.mesh import Mesh
 from meshnode.programs.adapters import default_adapter
-from meshnode.programs.metric_labels import labels_error, labels_of
+from meshnode.programs.metric_labels import LabelReport, Labels, labels_error, labels_of
 from meshnode.programs.state_validation import split_model
-from meshnode.programs.tasks.observation import LABEL_DIFFERENCE, WITHOUT_LABELS, TaskOptions
+from meshnode.programs.tasks.observation import LABEL_REPORT, TaskOptions
 from meshnode.recovery import Reason
 
 BATCH_BYTES = 1 << 20
@@ -57,9 +59,10 @@ async def precheck_labels(
     """Return the examples to run: a copy, if the check has used them up. Raises InvalidInput."""
     limit = request.limit if isinstance(request, EvaluationRequest) else None
     has_predictions = isinstance(request, EvaluationRequest) and request.predictions
-    if not (isinstance(request.run, str) or has_predictions):
+    is_new = not isinstance(request.run, str)
+    if is_new and not has_predictions:
         examples = await with_checked_labels(mesh, program, metric, examples, limit)
-    check = _LabelCheck(mesh, program, metric, split_model(state)[0])
+    check = _LabelCheck(mesh, program, metric, split_model(state)[0], refuses_misfits=is_new)
     if not (may_have_types and await check.find_node(request)):
         return examples
     copies = None if can_be_read_again(examples) else SpillBuffer[Any](_pack_copy, unpack)
@@ -77,60 +80,77 @@ async def precheck_labels(
             if copies is not None:
                 copies.append(example)
             if size_bytes >= BATCH_BYTES:
-                await check.require_one_form(packed)
+                await check.check(packed)
                 packed = []
                 size_bytes = 0
-    await check.require_one_form(packed)
+    await check.check(packed)
     return examples if copies is None else _drained(copies)
 
 
 class _LabelCheck:
-    """The requests to one node's worker."""
+    """The requests to one node's worker. refuses_misfits: also look for labels that do not fit their types."""
 
-    def __init__(self, mesh: Mesh, program: str, metric: Metrics, state: bytes | None) -> None:
+    def __init__(
+        self, mesh: Mesh, program: str, metric: Metrics, state: bytes | None, *, refuses_misfits: bool
+    ) -> None:
         self._mesh = mesh
         self._program = program
         self._state = state
+        self._refuses_misfits = refuses_misfits
         metrics = as_list(metric)
         self._names = [one for one in metrics if isinstance(one, str) and one != NO_METRIC]
-        options = {labels_of(one) for one in metrics if callable(one) and is_users(one)}
-        self._has_function = None in options  # one that lacks the option
-        self._needs_import = "typed" in options and default_adapter() is None
+        self._options = {labels_of(one) for one in metrics if callable(one) and is_users(one)}  # of the functions
+        self._needs_import = "typed" in self._options and default_adapter() is None
         self._node_id = ""
-        self._app_name: str | None = None
 
     async def find_node(self, request: RunRequest) -> bool:
         """Return whether the examples need checking, as a node of any release and app version reports."""
-        if not (self._has_function or self._needs_import) and all(map(is_built_in, self._names)):
-            return False  # an app's metric with the name of a built-in one is checked by row
+        may_lack_option = None in self._options or self._needs_import or not all(map(is_built_in, self._names))
+        if not (may_lack_option or (self._refuses_misfits and (self._names or "typed" in self._options))):
+            return False
         members = [one for one in self._mesh.members() if can_run(one, self._program, request.tags)]
         if request.distributed is False or not members:
             members = [self._mesh.me]
         members.sort(key=lambda one: (one.state == "alive", one.slots - one.busy))
         node_ids = {(one.protocol_level, one.app): one.node_id for one in members}.values()
-        responses = await asyncio.gather(*(self._request(node_id, []) for node_id in node_ids))
-        for node_id, response in zip(node_ids, responses, strict=True):
-            if WITHOUT_LABELS not in response:  # the outputs are text, or the node is of release 0.9.0
+        reports = await asyncio.gather(*(self._request(node_id, []) for node_id in node_ids))
+        for node_id, report in zip(node_ids, reports, strict=True):
+            if report is None:  # the outputs are text, or the node is of release 0.9.0
                 continue
-            self._node_id = node_id
-            if self._has_function or self._needs_import:
-                return True
-            self._app_name = next((name for name in self._names if name in response[WITHOUT_LABELS]), None)
-            if self._app_name is not None:
+            options = self._options_with(report)
+            needs_types = "typed" in options or self._compared_outputs(report)
+            if None in options or self._needs_import or (self._refuses_misfits and needs_types):
+                self._node_id = node_id
                 return True
         return False
 
-    async def require_one_form(self, examples: Sequence[bytes]) -> None:
-        """Raise InvalidInput if a label of these packed examples has another typed form."""
-        difference = (await self._request(self._node_id, examples)).get(LABEL_DIFFERENCE)
-        if difference and self._needs_import:
-            message = f'{difference}, and labels="typed" needs DSPy in this process; add `import dspy` to the script'
-            raise InvalidInput(message, reason=Reason.NEEDS_LABELS)
-        if difference:
-            raise labels_error(difference, self._app_name)
+    async def check(self, examples: Sequence[bytes]) -> None:
+        """Raise InvalidInput if a metric could misread a label of these packed examples."""
+        report = await self._request(self._node_id, examples)
+        if report is None:
+            return
+        options = self._options_with(report)
+        if report.difference and self._needs_import:
+            remedy = 'labels="typed" needs DSPy in this process; add `import dspy` to the script'
+            raise InvalidInput(f"{report.difference}, and {remedy}", reason=Reason.NEEDS_LABELS)
+        if report.difference and None in options:
+            name = next((one for one in self._names if report.options.get(one, "") is None), None)
+            raise labels_error(report.difference, name)
+        for output, misfit in report.misfits.items():
+            if self._refuses_misfits and ("typed" in options or output in self._compared_outputs(report)):
+                raise InvalidInput(f'{misfit}; correct the data, or convert it in a metric with labels="written"')
 
-    async def _request(self, node_id: str, examples: Sequence[bytes]) -> Mapping[str, Any]:
-        inputs = pack({LABEL_DIFFERENCE: list(examples)})
+    def _options_with(self, report: LabelReport) -> set[Labels | None]:
+        """Return the options of all of the user's metrics."""
+        return self._options | {report.options[name] for name in self._names if name in report.options}
+
+    def _compared_outputs(self, report: LabelReport) -> set[str]:
+        """Return the outputs that a built-in metric compares, and that it cannot compare as text."""
+        built_in = (name for name in self._names if is_built_in(name) and name not in report.options)
+        return {compared_field(name) or "answer" for name in built_in}.intersection(report.without_text_form)
+
+    async def _request(self, node_id: str, examples: Sequence[bytes]) -> LabelReport | None:
+        inputs = pack({LABEL_REPORT: list(examples)})
         options = TaskOptions(finds_budget_gaps=True)
         task = RunTask(self._program, inputs, state=self._state, timeout_s=TIMEOUT_S, options=options)
         with suppress(MeshError, TimeoutError):  # the run itself reports a program that cannot start
@@ -141,8 +161,9 @@ class _LabelCheck:
                     except Overloaded as error:
                         await asyncio.sleep(max(error.retry_after_s, MIN_RETRY_S))
                     else:
-                        return {} if reply.error is not None else dict(unpack(reply.prediction))
-        return {}
+                        found = None if reply.error is not None else unpack(reply.prediction).get(LABEL_REPORT)
+                        return None if found is None else msgspec.convert(found, LabelReport)
+        return None
 
 
 def _pack_copy(example: Any) -> bytes:

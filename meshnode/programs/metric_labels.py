@@ -7,6 +7,8 @@ import reprlib
 from collections.abc import Callable, Mapping
 from typing import Any, Literal, TypeAlias, get_args
 
+import msgspec
+
 from meshnode.errors import InvalidInput
 from meshnode.recovery import Reason
 
@@ -15,6 +17,19 @@ LABELS: tuple[Labels, ...] = get_args(Labels)
 
 _ATTRIBUTE = "_mesh_labels"  # `functools.wraps` passes it on to further wrappers
 _SHORT = reprlib.Repr(maxlevel=2, maxstring=60, maxother=60)
+
+
+class LabelReport(msgspec.Struct):
+    """What a worker has found in the labels of some examples, if its program has typed outputs.
+
+    options: those of the app's metrics. without_text_form: the outputs that are truth values, dates or times.
+    difference: the first of the `label_differences`. misfits: describes a label that does not fit, by output.
+    """
+
+    options: dict[str, Labels | None]
+    without_text_form: list[str]
+    difference: str = ""
+    misfits: dict[str, str] = {}
 
 
 def with_labels(metric: Callable[..., Any], labels: Labels | None) -> Callable[..., Any]:

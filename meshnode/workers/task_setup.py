@@ -10,6 +10,8 @@ from functools import partial
 from types import MappingProxyType
 from typing import Any, TypeAlias
 
+import msgspec
+
 from meshnode.account import AccountRecorder, recorded_steps, start_scoring
 from meshnode.core.run_warnings import RunWarnings, active_warnings
 from meshnode.core.serialization import unpack
@@ -17,12 +19,11 @@ from meshnode.errors import InvalidInput, MeshError
 from meshnode.programs import script_state
 from meshnode.programs.app import App
 from meshnode.programs.isolation.random_generators import copied_generators, has_drawn
-from meshnode.programs.metric_labels import labels_error, labels_of
+from meshnode.programs.metric_labels import LabelReport, Labels, labels_error, labels_of
 from meshnode.programs.tasks.inputs import case_tolerant
 from meshnode.programs.tasks.observation import (
     AS_DEMOS,
-    LABEL_DIFFERENCE,
-    WITHOUT_LABELS,
+    LABEL_REPORT,
     ObservedVariables,
     TaskObserver,
     current_observer,
@@ -64,13 +65,16 @@ def _inspect(app: App, programs: Programs, task: Task, inputs: Mapping[str, Any]
     if AS_DEMOS in inputs:
         served: Any = programs.build(task.program, None).function
         return {AS_DEMOS: served.as_demos(inputs[AS_DEMOS])}
-    if LABEL_DIFFERENCE in inputs:
+    if LABEL_REPORT in inputs:
         served = programs.build(task.program, task.state).function
         if not _has_typed_outputs(served):
             return {}
-        differences = (served.label_difference(*unpack(one)) for one in inputs[LABEL_DIFFERENCE])
-        names = _without_labels(app.metrics, task)
-        return {LABEL_DIFFERENCE: next(filter(None, differences), None), WITHOUT_LABELS: names}
+        report = LabelReport(_label_options(app.metrics, task), served.outputs_without_text_form())
+        for packed in inputs[LABEL_REPORT]:
+            difference, misfits = served.label_problems(*unpack(packed))
+            report.difference = report.difference or difference
+            report.misfits = misfits | report.misfits
+        return {LABEL_REPORT: msgspec.to_builtins(report)}
     return programs.describe(task.program, task.state, "with_reflection_prompt" in inputs, inputs.get("metrics", ()))
 
 
@@ -78,13 +82,12 @@ def _has_typed_outputs(served: Any) -> bool:
     return hasattr(served, "has_typed_outputs") and bool(served.has_typed_outputs())
 
 
-def _without_labels(metrics: Mapping[str, Any], task: Task) -> list[str]:
-    """Return the names of the user's metrics that lack the option `labels`."""
+def _label_options(metrics: Mapping[str, Any], task: Task) -> dict[str, Labels | None]:
+    """Return the option `labels` of each metric that is the user's."""
     from meshnode.evaluation.metrics.arguments import is_users
 
-    if task.options is not None and task.options.labels is not None:
-        return []
-    return [name for name, metric in metrics.items() if is_users(metric) and labels_of(metric) is None]
+    default = None if task.options is None else task.options.labels
+    return {name: labels_of(metric) or default for name, metric in metrics.items() if is_users(metric)}
 
 
 def build_program(app: App, programs: Programs, task: Task) -> Program:
@@ -123,9 +126,9 @@ def prepare(app: App, task: Task, program: Program) -> tuple[Any, Metric | None,
     # Unpack again, because the program may mutate its inputs.
     example = unpack(task.example if task.example is not None else task.inputs)
     served: Any = program.function
-    if _has_typed_outputs(served) and (names := _without_labels(functions, task)):
-        difference = served.label_difference(example, options.original if options else None)
-        if difference is not None:
+    if _has_typed_outputs(served):
+        names = [name for name, labels in _label_options(functions, task).items() if labels is None]
+        if names and (difference := served.label_problems(example, options.original if options else None)[0]):
             raise labels_error(difference, names[0])
 
     def score(prediction: Any) -> Scored:

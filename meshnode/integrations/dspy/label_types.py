@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Collection, Mapping, Sequence
-from datetime import date, time
+from datetime import date, datetime, time
 from enum import Enum
 from numbers import Number
 from types import NoneType
@@ -14,14 +14,20 @@ from uuid import UUID
 from meshnode.core.run_warnings import EXAMPLE
 from meshnode.core.text.cell_values import parse_cell
 from meshnode.core.text.suggestions import other_case, spelling_in
-from meshnode.integrations.dspy.predictor_inputs import invalid_value_warning
+from meshnode.integrations.dspy.predictor_inputs import invalid_value_warning, not_valid
 from meshnode.integrations.dspy.typed_values import is_plain, validated
+
+_NOT_TEXT = (bool, date, datetime, time)
 
 
 class CheckedLabels(NamedTuple):
-    """values: the labels by column, as objects if they fit their types. For the warnings, see `MetricValues`."""
+    """values: the labels by column, as objects if they fit their types. For the warnings, see `MetricValues`.
+
+    misfits: describes the other labels by output, unless they are blank.
+    """
 
     values: dict[str, Any]
+    misfits: dict[str, str]
     warnings: list[str]
     typed_warnings: list[str]
 
@@ -33,6 +39,11 @@ def output_types(signatures: Sequence[Any]) -> dict[str, Any]:
         for name, field in signature.output_fields.items():
             found.setdefault(name, []).append(field.annotation)
     return {name: kinds[0] for name, kinds in found.items() if all(kind == kinds[0] for kind in kinds)}
+
+
+def without_text_form(outputs: Mapping[str, Any]) -> list[str]:
+    """Return the outputs whose labels a built-in metric can compare only after their conversion."""
+    return [name for name, kind in outputs.items() if any(one in _NOT_TEXT for one in (kind, *get_args(kind)))]
 
 
 def types_of(fields: Mapping[str, Any]) -> dict[str, Any]:
@@ -68,7 +79,7 @@ def _choices(kind: Any) -> list[str]:
 def check_labels(written: Mapping[str, Any], outputs: Mapping[str, Any], predicted: Mapping[str, Any]) -> CheckedLabels:
     """Give each label its type in `outputs`, or else that of its field in the row's prediction, if there is one."""
     kinds = {**types_of(predicted), **outputs}
-    checked = CheckedLabels({}, [], [])
+    checked = CheckedLabels({}, {}, [], [])
     for name in {**kinds, **predicted}:
         column = spelling_in(name, written)
         if column is None:
@@ -81,7 +92,10 @@ def check_labels(written: Mapping[str, Any], outputs: Mapping[str, Any], predict
             except ValueError as error:
                 is_text = kinds[name] is str and label is not None  # built-in metrics compare any value as text
                 warnings = checked.typed_warnings if is_text else checked.warnings
-                problem = invalid_value_warning(name, kinds[name], _explained(error, label, kinds[name]))
+                flaw = _explained(error, label, kinds[name])
+                if not (is_text or label is None or str(label).strip() == ""):
+                    checked.misfits[name] = f"the label {label!r:.60} of {name!r} is {not_valid(kinds[name], flaw)}"
+                problem = invalid_value_warning(name, kinds[name], flaw)
                 warnings.append(f'{problem}, or convert it in a metric with labels="written"{EXAMPLE}{label!r:.60}')
                 continue
         label = checked.values[column]

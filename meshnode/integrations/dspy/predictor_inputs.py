@@ -55,8 +55,12 @@ def typed_input(name: str, value: Any, annotation: Any, tools: Sequence[Any]) ->
 
 def invalid_value_warning(name: str, annotation: Any, error: ValueError) -> str:
     """Return the warning that a field's value does not fit its type."""
-    shown = _type_name(annotation)
-    return f"a value of {name!r} is not a valid {shown} ({_reason(error)}), so it was left unchanged; correct the data"
+    return f"a value of {name!r} is {not_valid(annotation, error)}, so it was left unchanged; correct the data"
+
+
+def not_valid(annotation: Any, error: ValueError) -> str:
+    """Describe why a value does not fit its type."""
+    return f"not a valid {_type_name(annotation)} ({_reason(error)})"
 
 
 def _type_name(annotation: Any) -> str:

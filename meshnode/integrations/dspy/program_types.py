@@ -124,10 +124,10 @@ class TypedExample:
             typed_warnings=[*labels.typed_warnings, *untyped],
         )
 
-    def label_difference(self) -> str | None:
-        """Describe the first label to which the signatures give another form than it has, if any."""
-        typed = check_labels(self._untyped, self._types.outputs, {}).values
-        return next(iter(label_differences(self._untyped, typed).values()), None)
+    def label_problems(self) -> tuple[str, dict[str, str]]:
+        """Describe the first label to which the signatures give another form, if any, and those that do not fit."""
+        checked = check_labels(self._untyped, self._types.outputs, {})
+        return next(iter(label_differences(self._untyped, checked.values).values()), ""), checked.misfits
 
     def as_demo(self) -> tuple[dict[str, Any], bytes | None]:
         """Return the fields that differ in a demo that DSPy has saved, and an `Original` that restores them."""

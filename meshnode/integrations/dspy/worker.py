@@ -27,7 +27,7 @@ from meshnode.integrations.dspy import demos, internals, program_attributes, sta
 from meshnode.integrations.dspy.cache_setup import share_in_worker
 from meshnode.integrations.dspy.callback_events import EventRecorder
 from meshnode.integrations.dspy.codec import NotSerializable, decode
-from meshnode.integrations.dspy.label_types import choices_of, floats_of
+from meshnode.integrations.dspy.label_types import choices_of, floats_of, without_text_form
 from meshnode.integrations.dspy.lm_serialization import (
     SAVED_NAME,
     as_models,
@@ -208,13 +208,17 @@ class ServedProgram:
         return [TypedExample(self._types, *unpack(one)).as_demo() for one in examples]
 
     def has_typed_outputs(self) -> bool:
-        """Return whether `label_difference` may find one."""
+        """Return whether `label_problems` may find any."""
         kinds = self._types.outputs.values()  # a blank cell of an optional text is None
         return any(kind == str | None or not (is_text(kind) or kind is dspy.Reasoning) for kind in kinds)
 
-    def label_difference(self, fields: Mapping[str, Any], original: bytes | None) -> str | None:
-        """See `TypedExample.label_difference`."""
-        return TypedExample(self._types, fields, original).label_difference()
+    def outputs_without_text_form(self) -> list[str]:
+        """See `without_text_form`."""
+        return without_text_form(self._types.outputs)
+
+    def label_problems(self, fields: Mapping[str, Any], original: bytes | None) -> tuple[str, dict[str, str]]:
+        """See `TypedExample.label_problems`."""
+        return TypedExample(self._types, fields, original).label_problems()
 
     def with_types(self, prediction: Mapping[str, Any]) -> Mapping[str, Any]:
         """Prepare a stored prediction for a metric."""

@@ -108,7 +108,7 @@ def test_a_label_with_two_forms_needs_the_option(kind, value, label, forms):
             scored(program, label, metric)
         assert forms in str(refused.value)
     assert program.has_typed_outputs()
-    assert forms in program.label_difference({"answer": label}, None)
+    assert forms in program.label_problems({"answer": label}, None)[0]
 
 
 @pytest.mark.parametrize(
@@ -132,7 +132,7 @@ def test_a_label_with_one_form_reaches_the_metric_unchanged(kind, label):
 
     program = returning(label, kind)
     assert scored(program, label, is_unchanged) == (1, "")
-    assert program.label_difference({"answer": label}, None) is None
+    assert program.label_problems({"answer": label}, None)[0] == ""
 
 
 def ignores_errors(gold, _):

@@ -67,6 +67,34 @@ def test_a_late_label_is_refused_before_any_call(kind, mesh, bill, monkeypatch):
     assert not bill.exists()
 
 
+@pytest.mark.parametrize("kind", ["evaluate", "iterator", "function", "optimize", "select", "detached"])
+def test_a_label_that_fits_no_type_is_refused_before_any_call(kind, mesh, bill):
+    *rows, last = rows_of(bill)
+    data = [*rows, last | {"urgent": "evet"}]
+    run = {
+        "evaluate": lambda: mesh.evaluate("flag", data, metric="exact@urgent"),
+        "iterator": lambda: mesh.evaluate("flag", iter(data), metric="contains@urgent"),
+        "function": lambda: mesh.evaluate("flag", data, metric=same_flag, labels="typed"),
+        "optimize": lambda: mesh.optimize("flag", data, metric="exact@urgent"),
+        "select": lambda: mesh.demos.select("flag", data, metric="exact@urgent"),
+        "detached": lambda: mesh.detached.evaluate("flag", data, metric="exact@urgent"),
+    }
+    with pytest.raises(InvalidInput, match=r"the label 'evet' of 'urgent' is not a valid bool .* labels=\"written\""):
+        run[kind]()
+    assert not bill.exists()
+
+
+def test_such_a_label_is_accepted_if_it_is_blank_or_taken_as_written(mesh, bill):
+    rows = [row | {"urgent": "evet" if row["urgent"] else "hay\u0131r"} for row in rows_of(bill, 4)]
+
+    def converts(gold, found):
+        return (gold.urgent == "evet") == found.urgent
+
+    assert mesh.evaluate("flag", rows, metric=converts, labels="written").score == 100
+    blank = [*rows_of(bill, 3), rows[0] | {"urgent": " "}]
+    assert mesh.evaluate("flag", blank, metric="exact@urgent").score == 75
+
+
 @pytest.mark.parametrize("command", ["eval", "eval --detach", "eval --race", "optimize", "demos select"])
 @pytest.mark.usefixtures("mesh")
 def test_a_command_is_refused_in_one_line(command, cluster, bill, tmp_path):
