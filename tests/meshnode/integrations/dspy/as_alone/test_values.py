@@ -102,12 +102,10 @@ def test_a_metric_reads_a_csv_cell_as_its_type_or_as_text(name, metric, vendor):
     assert measure(resolve(metric), row, ServedProgram(build(name), [])(row))[0] == 1
 
 
-def test_an_invalid_label_gets_a_warning(mesh, vendor):
+def test_an_invalid_label_is_refused(mesh, vendor):
     data = [rows("enum")[0], rows("enum")[2] | {"result": "Red"}]
-    result = mesh.evaluate("enum", data, metric=lambda gold, _: weight_of(gold.result), labels="typed")
-    assert result.score == 50
-    [warning] = result.warnings
-    assert "'result' is not a valid Color" in warning
+    with pytest.raises(InvalidInput, match="'Red' of 'result' is not a valid Color"):
+        mesh.evaluate("enum", data, metric=lambda gold, _: weight_of(gold.result), labels="typed")
 
 
 @pytest.mark.parametrize("call", [lambda tool: tool(), lambda tool: asyncio.run(tool.acall())], ids=["sync", "async"])
