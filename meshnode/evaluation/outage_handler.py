@@ -12,7 +12,14 @@ from msgspec.structs import replace
 
 from meshnode.core.serialization import pack
 from meshnode.errors import AppError, MeshError
-from meshnode.evaluation.failures import category_of_error, is_infrastructure_failure, may_pass, outage_error, summarize
+from meshnode.evaluation.failures import (
+    budget_error_of,
+    category_of_error,
+    is_infrastructure_failure,
+    may_pass,
+    outage_error,
+    summarize,
+)
 from meshnode.evaluation.outages import PROBES, Accept, GiveUp, OutageDetector, Pause, Probe, Stage, Start
 from meshnode.evaluation.pending import PendingExample
 from meshnode.evaluation.results import Row
@@ -96,9 +103,9 @@ class OutageHandler:
     def is_final(self, row: Row) -> bool:
         """Record an attempt's outcome, and return whether it is the example's row."""
         pending = self._pending[row.index]
-        caught = self.caught_error(row)
-        error = row.error or caught or self._error_of_further_metric(pending)
-        stage = "program" if caught else _stage_of(row)
+        fallback = self._caught_error(row)
+        error = fallback or row.error or self._error_of_further_metric(pending)
+        stage = "program" if fallback else _stage_of(row)
         if row.index == PROBE:
             del self._pending[PROBE]
             self.detector.probed(error, stage)
@@ -112,30 +119,37 @@ class OutageHandler:
             self.detector.repeat(row.index)
             return False
         may_hold = self.must_pass(error) or self._may_hold(error)
-        # If a server fails only on this prompt, the program's own fallback is its answer.
-        must_pass = self.must_pass(error) and (row.error is not None or category_of_error(error) is not Category.FAILED)
-        if must_pass and self._has_waited_for(error, pending):
+        must_pass = self.must_pass(error) and fallback is None
+        if must_pass and self.has_waited_for(error, pending):
             self.hopeless = outage_error(error)
         if not self.detector.failed(row.index, error, stage, self._clock(), may_hold=may_hold, must_pass=must_pass):
             return True
         pending.hold(row)
         return False
 
-    def caught_error(self, row: Row) -> TaskError | None:
-        """Return the failure of an attempt's model request, if the program or the metric has caught it."""
+    def with_caught_error(self, row: Row) -> Row:
+        """Fail a row whose program or metric has hidden the failure of a model request.
+
+        If a server that has worked fails on this prompt, the program's own fallback may still become its answer.
+        """
+        caught = self._caught_error(row)
+        if caught is None or (self._good and category_of_error(caught) is Category.FAILED):
+            return row
+        return Row(row.index, 0.0, None, caught, row.node)
+
+    def _caught_error(self, row: Row) -> TaskError | None:
         reply = self._pending[row.index].reply
-        return reply.caught if self._holds and row.error is None and reply is not None else None
+        is_hidden = self._holds and not (is_infrastructure_failure(row.error) or budget_error_of(row.error))
+        return reply.caught if is_hidden and reply is not None else None
 
     def must_pass(self, error: TaskError | None) -> bool:
         """Return whether a failure says nothing about the program, and so must not be scored."""
         if error is None or not (self._holds and self._is_scored and is_infrastructure_failure(error)):
             return False
-        if not self._is_trial:
-            return True
         # A server that passes the probes may well fail on a candidate's prompt, which must not end the search.
-        return bool(self._good) and category_of_error(error) is not Category.FAILED
+        return not (self._is_trial and self._good and category_of_error(error) is Category.FAILED)
 
-    def _has_waited_for(self, error: TaskError, pending: PendingExample) -> bool:
+    def has_waited_for(self, error: TaskError, pending: PendingExample) -> bool:
         """Return whether the gateway has already waited for an overloaded server as long as the run would."""
         waited_s = 0.0 if pending.reply is None else pending.reply.waited_s
         return waited_s > (self._max_wait_s or math.inf) and category_of_error(error) is Category.BUSY

@@ -221,7 +221,7 @@ class TrialRunner:
     async def try_teacher(self, teacher: Candidate, number: int) -> tuple[Row | None, float]:
         """Return the row and the dollars of a teacher's uncached run on one of its examples. Stores nothing."""
         single = msgspec.structs.replace(teacher, collect=(teacher.collect[number % len(teacher.collect)],))
-        evaluation = await self.open_trial(None, single, cache=False, wait_out_outages=False)
+        evaluation = await self.open_trial(None, single, cache=False, wait_out_outages=False, outage_wait_s=0.0)
         try:
             usd = await self._cost_of(evaluation)
         finally:

@@ -219,7 +219,7 @@ class TaskRecorder:
             seconds,
             self._worker,
             account=account,
-            caught=None if observer is None or error is not None else observer.failure,
+            caught=None if observer is None else observer.failure,
             scores=scored[1],
             observed=observed,
             warnings=(*self._warnings, *self._differences()),

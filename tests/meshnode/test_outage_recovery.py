@@ -259,6 +259,17 @@ async def test_a_programs_fallback_during_an_outage_is_not_scored(nodes, monkeyp
         assert (await node.evaluate("falls_back", ROWS, cache=False, run="last")).score == 100
 
 
+@pytest.mark.parametrize("program", ["asks", "falls_back"])
+async def test_a_search_whose_model_has_never_worked_has_no_score_and_resumes(nodes, program):
+    async with Stub(whole(401, {"error": {"message": "wrong key"}})) as stub:
+        node = await nodes.start("a", app=load_app(ASKS), workers=1, models=models(stub))
+        options = {"variables": {"style": ["a", "b"]}, "max_demos": 0, "max_trials": 2}
+        with pytest.raises(MeshError, match="no score, because a server"):
+            await node.optimize(program, ROWS[:4], keep=True, **options)
+        stub.answer_by(YES)
+        assert (await node.optimize(program, ROWS[:4], run="last", **options)).base_score == 100
+
+
 async def test_a_run_ends_once_the_gateway_has_waited_for_a_busy_server(nodes, monkeypatch):
     waits = []
     wait = dispatch.request_with_retry

@@ -155,7 +155,7 @@ class TaskReply(msgspec.Struct, array_like=True, frozen=True):
     warnings: how the run differs from plain Python. is_paid: its model requests cost money.
     batch: for the first pairs of `TaskOptions.batch`, as many as it had time for; None where a metric raised.
     objects: the typed example and prediction for a metric in the caller, if requested; see `ProgramAdapter.restorer`.
-    caught: the task succeeded, although one of its model requests failed through no fault of the program.
+    caught: one of its model requests failed through no fault of the program, which may have hidden that.
     """
 
     prediction: bytes = b""

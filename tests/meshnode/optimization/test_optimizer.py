@@ -117,13 +117,13 @@ async def test_setup_error_aborts_after_the_base_trial() -> None:
     class Locked(Program):
         async def answer(self, task: RunTask) -> TaskReply:
             await super().answer(task)
-            return TaskReply(error=TaskError("LMAuthError", "the key is refused"))
+            return TaskReply(error=TaskError("LMNotConfiguredError", "no model"))
 
-    with pytest.raises(MeshError, match=r"no candidate can change: LMAuthError: the key is refused; fix it"):
+    with pytest.raises(MeshError, match=r"no candidate can change: LMNotConfiguredError: no model; fix it"):
         await improve(program := Locked())
     assert len(program.runs) == 25, "each example, for the program as it is"
     result = await improve(Locked(), variables=domains({"model": ["a", "b"]}, []))
-    assert len(result.trials) == 12, "another value may have another key"
+    assert len(result.trials) == 12, "another value may name another model"
 
 
 async def test_it_is_refused_when_nothing_varies_or_an_option_is_unknown() -> None:
