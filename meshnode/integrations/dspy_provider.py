@@ -142,7 +142,8 @@ def metering_node() -> NodeServices | None:
     """Return the node that meters a direct request made now: a worker's, or a client's while it pays for a run."""
     if is_worker_process():
         return _worker_services()
-    is_paying = named_run() or current_owner() or any(likely_owner())  # programs may also run on this process's threads
+    # Programs may also run on this process's threads.
+    is_paying = named_run() or run_user.get() or current_owner() or any(likely_owner())
     services = _services.get(_offered[-1].base) if _offered and is_paying else None
     return None if services is None else services()
 

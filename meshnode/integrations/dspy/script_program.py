@@ -41,7 +41,7 @@ from meshnode.integrations.dspy.search_arguments import ScriptTeacher
 from meshnode.integrations.dspy.structure import named_predictors
 from meshnode.integrations.dspy.wide_gepa import propose_whole
 from meshnode.integrations.dspy_patches import hooks, table
-from meshnode.integrations.dspy_patches.metering import require_metering, why_unpriced
+from meshnode.integrations.dspy_patches.metering import refuse_uncovered, require_metering, why_unpriced
 from meshnode.integrations.dspy_patches.requests import OBSERVER_SETTING
 from meshnode.models.limits.prices import cost_of
 from meshnode.optimization.demo_kinds import LARGER
@@ -106,6 +106,7 @@ class ScriptProgram:
         self._running: list[Hashable] = []  # the kind of each task
         self._context = contextvars.copy_context()
         self._context.run(run_user.set, paying_user())
+        self._context.run(refuse_uncovered, student, metric, has_budget=budget_usd is not None)
         self._threads = ThreadPoolExecutor(slots, thread_name_prefix="optimize")
         self._reflections = ThreadPoolExecutor(WIDTH, thread_name_prefix="reflection")
 
@@ -265,10 +266,10 @@ class ScriptProgram:
             run["trace"] = trace if options.traced else []  # it holds the copy of the module
             score, details = measure({"metric": metric}, example, prediction)
             run |= {"score": score, "feedback": details.feedback if details else ""}
-            reply = replace(reply, score=score, scores=details, caught=observer.failure)
+            reply = replace(reply, score=score, scores=details)
         except Exception as error:  # whatever the program or the metric raises is the row's outcome
             reply = replace(reply, error=TaskError.from_exception(error))
-        return replace(reply, seconds=time.perf_counter() - started)
+        return replace(reply, seconds=time.perf_counter() - started, caught=observer.failure)
 
     def _copy_to_run(self, state: bytes | None, model: str, uses_cache: bool) -> tuple[Any, dict[str, Any]]:
         """Return the module and the settings for a state's tasks, which share them as those of `dspy.Evaluate` do."""

@@ -290,7 +290,7 @@ class GEPA(MeshGEPA):
 
 async def _rows_of(program: ScriptProgram, examples: Sequence[Any]) -> dict[int, Row]:
     replies = await asyncio.gather(*(program.run(RunTask("", pack(one))) for one in examples))
-    return {index: Row(index, reply.score or 0.0, error=reply.error) for index, reply in enumerate(replies)}
+    return {index: Row(index, one.score or 0.0, error=one.caught or one.error) for index, one in enumerate(replies)}
 
 
 def _wait_for[T](work: Coroutine[Any, Any, T]) -> T:

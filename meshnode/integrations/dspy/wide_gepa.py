@@ -75,7 +75,7 @@ class MeshGEPA(dspy.GEPA):
             "callbacks": [*(self.gepa_kwargs.get("callbacks") or ()), proposer, _FailureScoreCheck(self.failure_score)],
         }
         try:
-            with guarded():
+            with guarded(student, self.metric_fn):
                 best = dspy.GEPA.compile(wide, student, **options)
             if wide.max_metric_calls <= (size := len(options.get("valset") or options["trainset"])):
                 log.warning(

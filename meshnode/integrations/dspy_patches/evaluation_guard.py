@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
 from contextvars import ContextVar
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any
 
 import dspy
@@ -20,6 +21,7 @@ from meshnode.core.backoff import backoff_delay
 from meshnode.core.task_context import paying_user, run_user
 from meshnode.errors import MeshError, MeshTimeout
 from meshnode.evaluation import failures
+from meshnode.integrations.dspy_patches.metering import refuse_uncovered
 from meshnode.integrations.dspy_provider import is_connected
 from meshnode.programs.tasks.result import TaskError
 from meshnode.recovery import Category, Reason
@@ -38,12 +40,18 @@ class _Attempt:
     began_at: float = field(default_factory=time.monotonic)
     open_requests: list[float] = field(default_factory=list)
 
-    def failure_behind(self, error: Exception) -> TaskError | None:
-        """Describe the example's exception, unless the program is to blame. See `TaskRequests.timeout_cause`."""
-        halfway = (self.began_at + time.monotonic()) / 2
-        if isinstance(error, MeshTimeout) and min(self.open_requests, default=halfway) < halfway:
-            return TaskError.from_exception(error)
-        return self.failure or failure_of(error)
+    def run(self, function: Callable[[], Any]) -> tuple[Any, TaskError | None]:
+        """Return the result and the failure. Raises what the program is to blame for."""
+        try:
+            with dspy.context(**{_SETTING: self}):
+                return function(), self.failure
+        except Exception as error:
+            halfway = (self.began_at + time.monotonic()) / 2  # as in `TaskRequests.timeout_cause`
+            if isinstance(error, MeshTimeout) and min(self.open_requests, default=halfway) < halfway:
+                return None, TaskError.from_exception(error)
+            if (failure := self.failure or failure_of(error)) is None:
+                raise
+            return None, failure
 
 
 @dataclass
@@ -52,6 +60,7 @@ class Block:
 
     session: Block | None
     is_session: bool = False
+    has_succeeded: bool = False
     error: MeshError | None = None
 
     def fail(self, error: MeshError) -> None:
@@ -65,14 +74,19 @@ _block: ContextVar[Block | None] = ContextVar("guarded block", default=None)
 
 
 @contextmanager
-def guarded(*, is_session: bool = False) -> Iterator[Block]:
-    """Guard all of DSPy's parallel work in a block, and charge it to the user. A search raises even a caught error."""
+def guarded(*code: Any, is_session: bool = False) -> Iterator[Block]:
+    """Guard all of DSPy's parallel work in a block, and charge it to the user. A search raises even a caught error.
+
+    code: the program and the metric, for `refuse_uncovered`.
+    """
     outer = _block.get()
     outer_user = run_user.get()
     block = Block(None, is_session=True) if is_session else _search_block()
     _block.set(block)
     run_user.set(paying_user())
     try:
+        if block is not outer and code:
+            refuse_uncovered(*code)
         yield block
     finally:  # without tokens, because a notebook may end the block in another context
         _block.set(outer)
@@ -123,61 +137,72 @@ def failure_of(error: BaseException) -> TaskError | None:
     return failure if failures.budget_error_of(failure) or failures.is_infrastructure_failure(failure) else None
 
 
-def _compile(original: Callable[..., Any], *args: Any, **options: Any) -> Any:
-    with guarded() if is_connected() else nullcontext():
-        return original(*args, **options)
+def run_example[T](function: Callable[[], T]) -> T:
+    """Run one example of the enclosing search, if there is one. Raises MeshError if the search has no result."""
+    if (block := _block.get()) is None:
+        return function()
+    result: T = _run(function, block)
+    if block.error is not None:
+        raise block.error
+    return result
+
+
+def _evaluate_or_compile(original: Callable[..., Any], owner: Any, *args: Any, **options: Any) -> Any:
+    program = args[0] if args else options.get("student", options.get("program"))
+    with guarded(program, options.get("metric") or owner.metric) if is_connected() else nullcontext():
+        return original(owner, *args, **options)
+
+
+def _bootstrap_example(original: Callable[..., Any], optimizer: Any, *args: Any, **options: Any) -> Any:
+    counts = {name: len(demos) for name, demos in optimizer.name2traces.items()}
+    error_count = optimizer.error_count
+
+    def attempt() -> Any:
+        optimizer.error_count = error_count
+        for name, demos in optimizer.name2traces.items():
+            del demos[counts[name] :]  # those of a failed attempt
+        return original(optimizer, *args, **options)
+
+    return run_example(attempt)
 
 
 def _execute(original: Callable[..., Any], executor: Any, function: Callable[[Any], Any], data: Any) -> Any:
-    if _block.get() is None and not (executor.compare_results and is_connected()):  # only `dspy.Evaluate` compares
+    user = run_user.get()
+    if not user:
         return original(executor, function, data)
-    block = _search_block()
-    results = original(executor, _Examples(function, block).run, data)
-    if block.error is not None:
+    block = None if _block.get() is None else _search_block()  # None inside an example
+
+    def run(example: Any) -> Any:
+        token = run_user.set(user)  # DSPy's threads do not inherit it
+        try:
+            return function(example) if block is None else _run(partial(function, example), block)
+        finally:
+            run_user.reset(token)
+
+    results = original(executor, run, data)
+    if block is not None and block.error is not None:
         raise block.error
     return results
 
 
-class _Examples:
-    """Runs the examples of one evaluation, from several threads."""
-
-    def __init__(self, function: Callable[[Any], Any], block: Block) -> None:
-        self._function = function
-        self._block = block
-        self._user = paying_user()
-        self._has_succeeded = False
-
-    def run(self, example: Any) -> Any:
-        """Return an example's result, or None if the evaluation has no score."""
-        deadline = None
-        delay_s = 0.0
-        while self._block.error is None:
-            began_at = time.monotonic()
-            result, failure = self._attempt(example)
-            if failure is None:
-                self._has_succeeded = True
-                return result
-            if deadline is None:
-                has_waited = failures.category_of_error(failure) is Category.BUSY  # in the gateway
-                deadline = (began_at if has_waited else time.monotonic()) + failures.OUTAGE_WAIT_S
-            if (used_up := failures.budget_error_of(failure)) is not None:
-                self._block.fail(used_up)
-            elif time.monotonic() >= deadline or not (self._has_succeeded or failures.may_pass(failure)):
-                self._block.fail(failures.outage_error(failure))
-            else:
-                delay_s = backoff_delay(delay_s, failures.MAX_DELAY_S, minimum=failures.FIRST_DELAY_S)
-                time.sleep(delay_s)
-        return None
-
-    def _attempt(self, example: Any) -> tuple[Any, TaskError | None]:
+def _run(function: Callable[[], Any], block: Block) -> Any:
+    """Return an example's result, or None if its evaluation has no score."""
+    deadline = None
+    delay_s = 0.0
+    while block.error is None:
         attempt = _Attempt()
-        token = run_user.set(self._user)
-        try:
-            with dspy.context(**{_SETTING: attempt}):
-                return self._function(example), attempt.failure
-        except Exception as error:
-            if (failure := attempt.failure_behind(error)) is None:
-                raise
-            return None, failure
-        finally:
-            run_user.reset(token)
+        result, failure = attempt.run(function)
+        if failure is None:
+            block.has_succeeded = True
+            return result
+        if deadline is None:
+            has_waited = failures.category_of_error(failure) is Category.BUSY  # in the gateway
+            deadline = (attempt.began_at if has_waited else time.monotonic()) + failures.OUTAGE_WAIT_S
+        if (used_up := failures.budget_error_of(failure)) is not None:
+            block.fail(used_up)
+        elif time.monotonic() >= deadline or not (block.has_succeeded or failures.may_pass(failure)):
+            block.fail(failures.outage_error(failure))
+        else:
+            delay_s = backoff_delay(delay_s, failures.MAX_DELAY_S, minimum=failures.FIRST_DELAY_S)
+            time.sleep(delay_s)
+    return None

@@ -36,6 +36,7 @@ from meshnode.models.request_types import Answer, Call, Usage
 from meshnode.models.responses.token_usage import usage_in
 from meshnode.models.responses.verdicts import verdict_of
 from meshnode.programs.adapters import is_worker_process
+from meshnode.programs.client_libraries import uncovered_clients
 from meshnode.programs.tasks.run_context import split_payer
 from meshnode.recovery import Category, category_of_status
 
@@ -111,6 +112,19 @@ async def arefuse_unmetered(lm: Any) -> None:
         node, request = check
         with _awaited(node, lm, node.submit(_admit_and_release(node, request))) as checked:
             await asyncio.wrap_future(checked)
+
+
+def refuse_uncovered(*code: Any, has_budget: bool = False) -> None:
+    """Raise InvalidInput if a budget applies to this code, and cannot limit one of its clients."""
+    node = dspy_provider.metering_node()
+    if job_hook() is not None or not (has_budget or node) or not (gaps := uncovered_clients(*code)):
+        return
+    if has_budget:
+        raise uncovered_error(gaps[0])
+    if node is not None and node.may_block():
+        call = Call("unknown", "chat", b"{}", origin=dspy_provider.current_origin())
+        request = DirectRequest(call, None, why_unmetered=str(uncovered_error(gaps[0])))
+        wait_for(node.submit(_admit_and_release(node, request)))
 
 
 def _budget_check(lm: Any) -> tuple[NodeServices, DirectRequest] | None:

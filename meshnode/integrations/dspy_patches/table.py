@@ -144,9 +144,10 @@ METERING = Feature(
 EVALUATION_GUARD = Feature(
     "keeping outages and budgets out of DSPy's scores",
     Hook("dspy.utils.parallelizer:ParallelExecutor.execute", f"{_PATCHES}.evaluation_guard:_execute"),
+    Hook("dspy:BootstrapFewShot._bootstrap_one_example", f"{_PATCHES}.evaluation_guard:_bootstrap_example"),
     *(
-        Hook(f"dspy:{name}.compile", f"{_PATCHES}.evaluation_guard:_compile")
-        for name in ("BootstrapFewShot", "MIPROv2", "SIMBA")
+        Hook(f"dspy:{name}", f"{_PATCHES}.evaluation_guard:_evaluate_or_compile")
+        for name in ("Evaluate.__call__", "BootstrapFewShot.compile", "MIPROv2.compile", "SIMBA.compile")
     ),
 )
 

@@ -6,6 +6,7 @@ import uuid
 from contextlib import ExitStack
 
 import dspy
+import openai
 import pytest
 from msgspec.structs import replace
 
@@ -20,6 +21,7 @@ from tests.meshnode.integrations.dspy import catching_app
 from tests.meshnode.integrations.dspy import vendor as vendor_module
 from tests.meshnode.integrations.dspy.direct_requests import ordinary
 from tests.meshnode.integrations.dspy.vendor import USD
+from tests.meshnode.models.limits.test_run_budgets import limit
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.xdist_group("dspy"), pytest.mark.filterwarnings("ignore::DeprecationWarning")]
@@ -122,6 +124,57 @@ def test_gepa_ends_although_it_catches_its_programs_errors(shared_mesh, vendor, 
         gepa.compile(Asks(lm, before), trainset=DEVSET)
 
 
+class Predicts(Asks):
+    """Leaves a trace, also of its fallback."""
+
+    def forward(self, number):
+        prediction = super().forward(number)
+        dspy.settings.trace.append((self.predict, {"number": number}, prediction))
+        return prediction
+
+
+@pytest.mark.parametrize("is_ours", [False, True])
+def test_a_bootstrap_takes_no_demo_from_an_outage(shared_mesh, vendor, monkeypatch, is_ours):
+    def compiled(attempts):
+        options = {"max_bootstrapped_demos": 8, "max_labeled_demos": 0}
+        search = shared_mesh.BootstrapFewShot(window=1, **options) if is_ours else dspy.BootstrapFewShot(**options)
+        program = Predicts(ordinary(vendor, cache=False), failing(vendor, monkeypatch, attempts), dspy.LMError)
+        return search.compile(program, trainset=DEVSET)
+
+    assert [(one.number, one.answer) for one in compiled(3).predict.demos] == [(n, "right") for n in range(8)]
+    monkeypatch.setattr(failures, "OUTAGE_WAIT_S", 0.05)
+    with pytest.raises(meshnode.MeshError, match="no score"):
+        compiled(10**6)
+
+
+class CallsSdk(Asks):
+    def forward(self, number):
+        return dspy.Prediction(answer=openai.OpenAI.__name__)
+
+
+def test_a_users_budget_covers_a_plain_module_or_refuses_it(vendor):
+    lm = ordinary(vendor, cache=False)
+    in_threads = Asks(lambda text: dspy.Parallel(num_threads=2)([(lm, (text,))]))
+    runs = (
+        evaluate,
+        lambda program: Optimize(is_right, max_trials=1).compile(program, trainset=DEVSET),
+        lambda program: dspy.BootstrapFewShot(metric=is_right).compile(student=program, trainset=DEVSET),
+    )
+    with meshnode.connect(seeds=(), role="node") as mesh:
+        assert evaluate(CallsSdk(lm)).score == 0
+        mesh._run(limit(mesh._node, "user *", 2.5 * USD))
+        for run in runs:
+            with pytest.raises(meshnode.InvalidInput, match="cannot cover requests sent with the openai library"):
+                run(CallsSdk(lm))
+            with pytest.raises(meshnode.BudgetUsedUp):
+                run(Asks(lm))
+        with pytest.raises(meshnode.BudgetUsedUp):
+            evaluate(in_threads)
+    assert len(vendor.take()) <= 3
+    with pytest.raises(meshnode.InvalidInput, match="cannot cover"):
+        Optimize(is_right, budget_usd=1).compile(CallsSdk(lm), trainset=DEVSET)
+
+
 def test_only_evaluations_count_for_the_user(vendor):
     users = []
     program = Asks(lambda _: users.append(dspy_provider.current_origin().user))
@@ -158,6 +211,11 @@ def test_a_remote_program_that_catches_an_outage_is_neither_scored_nor_stored(
             evaluate(program)
         with pytest.raises(meshnode.MeshError, match="no score"):
             mesh.evaluate("catches", DEVSET[:2], metric=is_right)
+        with pytest.raises(meshnode.MeshError, match="no score"):
+            mesh.evaluate("catches", DEVSET[:2], metric=lambda _, found: {"right": 1}[found.answer])
+        monkeypatch.setattr(vendor, "status", 401)
+        with pytest.raises(meshnode.MeshError, match="no score"):
+            Optimize(is_right, max_trials=1).compile(program, trainset=DEVSET)
         monkeypatch.setattr(vendor, "status", 200)
         with mesh.session(**names):
             assert evaluate(program).score == 100
