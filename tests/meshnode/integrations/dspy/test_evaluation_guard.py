@@ -11,6 +11,7 @@ import pytest
 from msgspec.structs import replace
 
 import meshnode
+from consensus.machines.ledger import NANO, Rules
 from meshnode.dspy import Optimize
 from meshnode.evaluation import failures
 from meshnode.integrations import dspy_provider
@@ -21,7 +22,6 @@ from tests.meshnode.integrations.dspy import catching_app
 from tests.meshnode.integrations.dspy import vendor as vendor_module
 from tests.meshnode.integrations.dspy.direct_requests import ordinary
 from tests.meshnode.integrations.dspy.vendor import USD
-from tests.meshnode.models.limits.test_run_budgets import limit
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.xdist_group("dspy"), pytest.mark.filterwarnings("ignore::DeprecationWarning")]
@@ -162,7 +162,8 @@ def test_a_users_budget_covers_a_plain_module_or_refuses_it(vendor):
     )
     with meshnode.connect(seeds=(), role="node") as mesh:
         assert evaluate(CallsSdk(lm)).score == 0
-        mesh._run(limit(mesh._node, "user *", 2.5 * USD))
+        mesh._run(mesh._node.models.limits.set("user *", Rules(money=round(2.5 * USD * NANO))))
+        mesh._run(mesh._node.mesh.state.barrier("linearizable"))
         for run in runs:
             with pytest.raises(meshnode.InvalidInput, match="cannot cover requests sent with the openai library"):
                 run(CallsSdk(lm))
