@@ -7,6 +7,7 @@ labels can show whether that is right.
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
 from typing import Any
 
@@ -17,6 +18,7 @@ from meshnode.evaluation import metrics
 from meshnode.evaluation.dataset import Examples, batches, can_be_read_again, fields_of
 from meshnode.evaluation.metrics import results
 from meshnode.evaluation.metrics.answer_extraction import conclusion, number_of
+from meshnode.evaluation.metrics.answer_normalization import CURRENCY
 from meshnode.evaluation.metrics.label_cells import as_list, index_in, options_cell, options_of
 from meshnode.evaluation.metrics.numerals import AMBIGUOUS, decimal_marks
 from meshnode.evaluation.scheduler.eligible_nodes import still_offers
@@ -24,6 +26,7 @@ from meshnode.mesh import Mesh
 from meshnode.programs.tasks.run_context import current_run
 
 METRICS_LEVEL = 5  # the protocol level from which a node's metrics read lists in cells, and scripts without spaces
+_ACCOUNTANTS_NEGATIVE = re.compile(rf"\s*(?:\({CURRENCY}?\d[\d.,]*\)|\d(?:[\d.,]*\d)?-)\s*")
 
 
 class LabelCheck:
@@ -66,6 +69,8 @@ class LabelCheck:
             raise InvalidInput(self._doubt)
 
     def _add_number(self, label: str, column: str) -> None:
+        if _ACCOUNTANTS_NEGATIVE.fullmatch(label):
+            raise InvalidInput(f"the label {label!r} may be negative or not; write it with a leading minus, or bare")
         text = conclusion(label)
         marks = decimal_marks(text)
         self._is_confirmed |= "." in marks
