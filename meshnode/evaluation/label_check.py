@@ -115,11 +115,12 @@ class _LabelCheck:
         node_ids = {(one.protocol_level, one.app): one.node_id for one in members}.values()
         reports = await asyncio.gather(*(self._request(node_id, []) for node_id in node_ids))
         for node_id, report in zip(node_ids, reports, strict=True):
-            if report is None:  # the outputs are text, or the node is of release 0.9.0
+            if report is None:  # it is no DSPy program, or the node is of release 0.9.0
                 continue
             options = self._options_with(report)
             needs_types = "typed" in options or self._compared_outputs(report)
-            if None in options or self._needs_import or (self._refuses_misfits and needs_types):
+            lacks_option = None in options or self._needs_import
+            if (lacks_option and report.may_differ) or (self._refuses_misfits and needs_types):
                 self._node_id = node_id
                 return True
         return False

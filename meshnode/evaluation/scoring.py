@@ -19,6 +19,7 @@ from meshnode.evaluation.options import NO_METRIC
 from meshnode.evaluation.results import Row
 from meshnode.evaluation.scheduler.messages import TaskError, TaskReply
 from meshnode.programs.adapters import default_adapter
+from meshnode.programs.tasks.observation import TaskObserver, TaskOptions, current_observer
 from meshnode.programs.tasks.result import Scores
 from meshnode.programs.tasks.run_context import current_run, run_context
 
@@ -82,13 +83,15 @@ class Scorer:
 
     def _measure(self, example: Any, row: Row, steps: list[Step], objects: bytes) -> Row:
         assert self._metric is not None
+        observer = TaskObserver(TaskOptions())  # sees a judge's failure, even if the metric hides it
+        current_observer.set(observer)
         try:
             prediction = self._restore(example, row.prediction, objects) if objects else row.prediction
             scored = _scored(row, *measure(self._metric, example, prediction))
             add_step_feedback(self._metric, example, prediction, steps)
-            return scored
+            return scored if observer.failure is None else replace(row, error=observer.failure)
         except BaseException as error:  # whatever a user's metric raises, exit() too, is that row's outcome
-            return replace(row, error=TaskError.from_exception(error))
+            return replace(row, error=observer.failure or TaskError.from_exception(error))
 
     def _measured(self, work: Future[Row]) -> None:
         """Pass a result from the metric's thread to the loop, which may be gone after a cancellation."""

@@ -20,14 +20,16 @@ _SHORT = reprlib.Repr(maxlevel=2, maxstring=60, maxother=60)
 
 
 class LabelReport(msgspec.Struct):
-    """What a worker has found in the labels of some examples, if its program has typed outputs.
+    """What a worker has found in the labels of some examples of a DSPy program.
 
     options: those of the app's metrics. without_text_form: the outputs that are truth values, dates or times.
-    difference: the first of the `label_differences`. misfits: describes a label that does not fit, by output.
+    may_differ: an output is not text. difference: the first of the `label_differences`.
+    misfits: describes a label that does not fit, by output.
     """
 
     options: dict[str, Labels | None]
     without_text_form: list[str]
+    may_differ: bool
     difference: str = ""
     misfits: dict[str, str] = {}
 

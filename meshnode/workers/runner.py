@@ -405,7 +405,7 @@ class Runner:
             if inspect.isawaitable(value):
                 value = _result(asyncio.run_coroutine_threadsafe(_outcome(value), self._loop).result())
             prediction = running.prediction = _pack_prediction(program, value)
-            recorder.keep_objects(value)
+            recorder.note_prediction(value)
             if metric is not None:
                 score = metric(value)
                 batch = score_batch(self._app, self._programs, running.work)
@@ -430,6 +430,7 @@ class Runner:
             log_context.set(self._trace(running))
             value = await program.call(inputs, session)
             prediction = running.prediction = _pack_prediction(program, value)
+            recorder.note_prediction(value)
             if metric is not None:
                 score = metric(value) if is_immediate else await self._in_thread(partial(metric, value))
         except BaseException as raised:  # includes a cancellation that the program caused itself

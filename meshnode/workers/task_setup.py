@@ -67,19 +67,16 @@ def _inspect(app: App, programs: Programs, task: Task, inputs: Mapping[str, Any]
         return {AS_DEMOS: served.as_demos(inputs[AS_DEMOS])}
     if LABEL_REPORT in inputs:
         served = programs.build(task.program, task.state).function
-        if not _has_typed_outputs(served):
+        if not hasattr(served, "label_problems"):
             return {}
-        report = LabelReport(_label_options(app.metrics, task), served.outputs_without_text_form())
+        options = _label_options(app.metrics, task)
+        report = LabelReport(options, served.outputs_without_text_form(), served.has_typed_outputs())
         for packed in inputs[LABEL_REPORT]:
             difference, misfits = served.label_problems(*unpack(packed))
             report.difference = report.difference or difference
             report.misfits = misfits | report.misfits
         return {LABEL_REPORT: msgspec.to_builtins(report)}
     return programs.describe(task.program, task.state, "with_reflection_prompt" in inputs, inputs.get("metrics", ()))
-
-
-def _has_typed_outputs(served: Any) -> bool:
-    return hasattr(served, "has_typed_outputs") and bool(served.has_typed_outputs())
 
 
 def _label_options(metrics: Mapping[str, Any], task: Task) -> dict[str, Labels | None]:
@@ -126,7 +123,7 @@ def prepare(app: App, task: Task, program: Program) -> tuple[Any, Metric | None,
     # Unpack again, because the program may mutate its inputs.
     example = unpack(task.example if task.example is not None else task.inputs)
     served: Any = program.function
-    if _has_typed_outputs(served):
+    if hasattr(served, "label_problems") and served.has_typed_outputs():
         names = [name for name, labels in _label_options(functions, task).items() if labels is None]
         if names and (difference := served.label_problems(example, options.original if options else None)[0]):
             raise labels_error(difference, names[0])
@@ -186,6 +183,7 @@ class TaskRecorder:
     def __init__(self, task: Task, worker: str, program: Program | None = None) -> None:
         self._task = task
         self._objects = b""
+        self._predicted_at = 0.0
         self._program = program
         self._generators: list[tuple[Any, Any]] = []
         copied_generators.set(self._generators)
@@ -197,8 +195,9 @@ class TaskRecorder:
         active_warnings.set(self._warnings)
         self._started = time.perf_counter()
 
-    def keep_objects(self, prediction: Any) -> None:
-        """Add a prediction's typed objects to the reply, if the caller's metric needs them."""
+    def note_prediction(self, prediction: Any) -> None:
+        """Add a prediction's time to the reply, and its typed objects if the caller's metric needs them."""
+        self._predicted_at = time.monotonic()
         options = self._task.options
         if options is not None and options.returns_objects and isinstance(prediction, TypedPrediction):
             self._objects = prediction.packed_objects(unpack(self._task.inputs))
@@ -212,20 +211,21 @@ class TaskRecorder:
             files = os.environ.get(FILES_VARIABLE, "")
             observed = Observed(tuple(observer.facts), observer.truncated > 0, files, observer.cached > 0)
         account = None if self._account is None else self._account.result()
-        return TaskReply(
+        reply = TaskReply(
             prediction,
             scored[0],
             error,
             seconds,
             self._worker,
             account=account,
-            caught=None if observer is None else observer.failure,
             scores=scored[1],
             observed=observed,
             warnings=(*self._warnings, *self._differences()),
             batch=batch,
             objects=self._objects,
+            predicted_at=self._predicted_at,
         )
+        return reply if observer is None else observer.with_failure(reply)
 
     def _differences(self) -> Iterator[str]:
         """Yield the ways in which the run differed from the same code in one Python process."""

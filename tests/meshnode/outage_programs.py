@@ -26,3 +26,4 @@ def falls_back(inputs, session):
 
 app.program("asks")(lambda: asks)
 app.program("falls_back")(lambda: falls_back)
+app.metric("strict")(lambda _, prediction: {"yes": 1}[prediction["answer"]])

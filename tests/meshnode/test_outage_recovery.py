@@ -270,6 +270,16 @@ async def test_a_search_whose_model_has_never_worked_has_no_score_and_resumes(no
         assert (await node.optimize(program, ROWS[:4], run="last", **options)).base_score == 100
 
 
+async def test_a_fallback_that_its_metric_rejects_is_not_kept(nodes):
+    async def fails_once(request, write):
+        world.calls["model"] += 1
+        await (whole(401, {"error": {"message": "wrong key"}}) if world.calls["model"] == 3 else YES)(request, write)
+
+    async with Stub(fails_once) as stub:
+        node = await nodes.start("a", app=load_app(ASKS), workers=1, worker_threads=1, models=models(stub))
+        assert (await node.evaluate("falls_back", ROWS[:4], metric="strict", cache=False)).score == 100
+
+
 async def test_a_run_ends_once_the_gateway_has_waited_for_a_busy_server(nodes, monkeypatch):
     waits = []
     wait = dispatch.request_with_retry

@@ -23,7 +23,7 @@ from dspy.evaluate import EvaluationResult
 from meshnode.evaluation.options import RunOptions, check_options
 from meshnode.integrations.dspy.evaluation_store import EvaluationRecord
 from meshnode.integrations.dspy_patches import hooks, table
-from meshnode.integrations.dspy_patches.evaluation_guard import has_failure, run_example
+from meshnode.integrations.dspy_patches.evaluation_guard import has_failure, run_guarded
 from meshnode.integrations.dspy_patches.requests import OBSERVER_SETTING
 
 
@@ -177,7 +177,7 @@ class _Lookahead:
     def _rounds(self, example: Any) -> list[_Attempt]:
         attempts: list[_Attempt] = []
         for round_idx in range(self._optimizer.max_rounds):
-            attempts.append(run_example(functools.partial(self._try, example, round_idx)))
+            attempts.append(run_guarded(functools.partial(self._try, example, round_idx)))
             if self._succeeds(attempts[-1]):
                 break
         return attempts

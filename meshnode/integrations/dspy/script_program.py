@@ -249,6 +249,7 @@ class ScriptProgram:
         shown = to_json(self._teacher_state(state, number)) if BOOTSTRAP in state else task.state
         metric = partial(self._scored, trace if BOOTSTRAP in state else None)
         observer = TaskObserver(TaskOptions(cache=options.cache))
+        judge = TaskObserver(TaskOptions())
         reply = TaskReply(observed=Observed((fact("models", options.model, {}),)), is_paid=True)
         try:
             if BOOTSTRAP in state and self._teacher is not None:
@@ -264,12 +265,14 @@ class ScriptProgram:
             run = self._runs[key] = {"example": example, "prediction": prediction, "score": 0.0}
             run["steps"] = steps_of(module, trace)
             run["trace"] = trace if options.traced else []  # it holds the copy of the module
-            score, details = measure({"metric": metric}, example, prediction)
+            judge.start_scoring()
+            with dspy.context(**{OBSERVER_SETTING: judge}):
+                score, details = measure({"metric": metric}, example, prediction)
             run |= {"score": score, "feedback": details.feedback if details else ""}
             reply = replace(reply, score=score, scores=details)
         except Exception as error:  # whatever the program or the metric raises is the row's outcome
             reply = replace(reply, error=TaskError.from_exception(error))
-        return replace(reply, seconds=time.perf_counter() - started, caught=observer.failure)
+        return replace(judge.with_failure(observer.with_failure(reply)), seconds=time.perf_counter() - started)
 
     def _copy_to_run(self, state: bytes | None, model: str, uses_cache: bool) -> tuple[Any, dict[str, Any]]:
         """Return the module and the settings for a state's tasks, which share them as those of `dspy.Evaluate` do."""

@@ -208,7 +208,7 @@ class ServedProgram:
         return [TypedExample(self._types, *unpack(one)).as_demo() for one in examples]
 
     def has_typed_outputs(self) -> bool:
-        """Return whether `label_problems` may find any."""
+        """Return whether a label may have another typed form."""
         kinds = self._types.outputs.values()  # a blank cell of an optional text is None
         return any(kind == str | None or not (is_text(kind) or kind is dspy.Reasoning) for kind in kinds)
 

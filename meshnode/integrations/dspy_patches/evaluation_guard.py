@@ -137,9 +137,10 @@ def failure_of(error: BaseException) -> TaskError | None:
     return failure if failures.budget_error_of(failure) or failures.is_infrastructure_failure(failure) else None
 
 
-def run_example[T](function: Callable[[], T]) -> T:
-    """Run one example of the enclosing search, if there is one. Raises MeshError if the search has no result."""
-    if (block := _block.get()) is None:
+def run_guarded[T](function: Callable[[], T]) -> T:
+    """Run a search's single example or its own request, as `_execute` runs many. Raises MeshError if that ends it."""
+    block = _block.get()
+    if block is None or block.is_session or dspy.settings.get(_SETTING) is not None:
         return function()
     result: T = _run(function, block)
     if block.error is not None:
@@ -149,7 +150,8 @@ def run_example[T](function: Callable[[], T]) -> T:
 
 def _evaluate_or_compile(original: Callable[..., Any], owner: Any, *args: Any, **options: Any) -> Any:
     program = args[0] if args else options.get("student", options.get("program"))
-    with guarded(program, options.get("metric") or owner.metric) if is_connected() else nullcontext():
+    metric = options.get("metric") or getattr(owner, "metric", None) or getattr(owner, "metric_fn", None)
+    with guarded(program, metric) if is_connected() else nullcontext():
         return original(owner, *args, **options)
 
 
@@ -163,7 +165,7 @@ def _bootstrap_example(original: Callable[..., Any], optimizer: Any, *args: Any,
             del demos[counts[name] :]  # those of a failed attempt
         return original(optimizer, *args, **options)
 
-    return run_example(attempt)
+    return run_guarded(attempt)
 
 
 def _execute(original: Callable[..., Any], executor: Any, function: Callable[[Any], Any], data: Any) -> Any:

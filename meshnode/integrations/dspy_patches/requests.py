@@ -17,7 +17,7 @@ from typing import Any
 import dspy
 
 from meshnode.integrations.dspy_patches import hooks, table
-from meshnode.integrations.dspy_patches.evaluation_guard import failure_of, model_request
+from meshnode.integrations.dspy_patches.evaluation_guard import failure_of, model_request, run_guarded
 from meshnode.integrations.dspy_patches.metering import arefuse_unmetered, is_not_about_lowered_limit, refuse_unmetered
 from meshnode.integrations.dspy_patches.upstream import is_mesh_model, is_request, readdressed
 from meshnode.integrations.dspy_provider import PREFIX
@@ -40,9 +40,13 @@ def _call(original: Callable[..., Any], lm: Any, /, *args: Any, **options: Any) 
     _check_hooks()
     if (observer := observer_here()) is not None:
         lm, args, options = _prepare(observer, lm, args, options)
-    with _noting_failure(lm, observer):
-        refuse_unmetered(lm)
-        response = original(lm, *args, **options)
+
+    def send() -> Any:
+        with _noting_failure(lm, observer):
+            refuse_unmetered(lm)
+            return original(lm, *args, **options)
+
+    response = run_guarded(send)
     return response if observer is None else _record(observer, lm, response)
 
 
@@ -63,7 +67,7 @@ def _noting_failure(lm: Any, observer: TaskObserver | None) -> Iterator[None]:
             yield
     except Exception as error:
         if observer is not None and not (is_mesh_model(lm) and is_worker_process()):  # its node knows better
-            observer.failure = failure_of(error) or observer.failure
+            observer.add_failure(failure_of(error))
         raise
 
 

@@ -145,9 +145,10 @@ EVALUATION_GUARD = Feature(
     "keeping outages and budgets out of DSPy's scores",
     Hook("dspy.utils.parallelizer:ParallelExecutor.execute", f"{_PATCHES}.evaluation_guard:_execute"),
     Hook("dspy:BootstrapFewShot._bootstrap_one_example", f"{_PATCHES}.evaluation_guard:_bootstrap_example"),
+    Hook("dspy:Evaluate.__call__", f"{_PATCHES}.evaluation_guard:_evaluate_or_compile"),
     *(
-        Hook(f"dspy:{name}", f"{_PATCHES}.evaluation_guard:_evaluate_or_compile")
-        for name in ("Evaluate.__call__", "BootstrapFewShot.compile", "MIPROv2.compile", "SIMBA.compile")
+        Hook(f"dspy:{name}.compile", f"{_PATCHES}.evaluation_guard:_evaluate_or_compile")
+        for name in ("AvatarOptimizer", "BootstrapFewShot", "COPRO", "GEPA", "InferRules", "MIPROv2", "SIMBA")
     ),
 )
 

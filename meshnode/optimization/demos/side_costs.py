@@ -77,7 +77,8 @@ async def teacher_price(mesh: Mesh, spec: RoundSpec, k: int, run: OpenRun | None
     async def run_once(number: int) -> tuple[Row | None, float]:
         data = await asyncio.to_thread(RoundData, spec, k)
         evaluations = RoundEvaluations(mesh, spec, "auto")
-        settings = replace(evaluations.settings, model=evaluations.teacher_model, cache=False, wait_out_outages=False)
+        settings = replace(evaluations.settings, model=evaluations.teacher_model, cache=False)
+        settings = replace(settings, wait_out_outages=False, outage_wait_s=0.0)
         if spec.predictors:
             settings = replace(settings, state=evaluations.teacher_state(data.sources), metric=NO_METRIC)
         else:

@@ -67,7 +67,7 @@ class TaskRequests:
         self._open: set[OpenRequest] = set()
         self._counted_until = time.monotonic()
         self._refused_at = 0.0
-        self._unanswered: dict[int, Refusal] = {}  # by the hash of the request, until a retry of it succeeds
+        self._unanswered: dict[int, tuple[Refusal, float]] = {}  # by the request's hash, until a retry succeeds
         self.cached = False
         self.followers: list[TaskRequests] = []
         self.refusal: Refusal | None = None
@@ -84,7 +84,7 @@ class TaskRequests:
         self._open.discard(request)
         if refusal is not None:
             self.refusal, self._refused_at = refusal, time.monotonic()
-            self._unanswered[hash(request.body)] = refusal
+            self._unanswered[hash(request.body)] = refusal, self._refused_at
         elif is_answered:
             if self._unanswered:
                 self._unanswered.pop(hash(request.body), None)
@@ -117,15 +117,16 @@ class TaskRequests:
         """Add the task's wait and cache hits to its reply, and attribute its errors to an unhandled refusal."""
         if self.cached and reply.observed is not None:
             reply = replace(reply, observed=replace(reply.observed, cached=True))
+        # With an error, only a failure before the prediction is hidden: the metric may have rejected a fallback.
+        hidden = [one for one, at in self._unanswered.values() if reply.error is None or at < reply.predicted_at]
+        if hidden:
+            reply = replace(reply, caught=caused_by(TaskError("ModelError", hidden[-1].message), hidden[-1]))
         if self.refusal is not None:
-            if reply.error is not None:
+            if reply.error is not None and not hidden:
                 reply = replace(reply, error=caused_by(reply.error, self.refusal))
             elif reply.scores is not None and reply.scores.errors:
                 errors = {name: caused_by(error, self.refusal) for name, error in reply.scores.errors.items()}
                 reply = replace(reply, scores=replace(reply.scores, errors=errors))
-        if self._unanswered and reply.error is None:
-            refusal = next(reversed(self._unanswered.values()))
-            reply = replace(reply, caught=caused_by(TaskError("ModelError", refusal.message), refusal))
         return replace(reply, waited_s=self.waited_s) if self.waited_s else reply
 
 

@@ -15,7 +15,7 @@ from consensus.machines.ledger import NANO, Rules
 from meshnode.dspy import Optimize
 from meshnode.evaluation import failures
 from meshnode.integrations import dspy_provider
-from meshnode.integrations.dspy_patches import metering
+from meshnode.integrations.dspy_patches import metering, requests
 from meshnode.models.routing import dispatch
 from meshnode.programs.app import load_app
 from tests.meshnode.integrations.dspy import catching_app
@@ -266,6 +266,45 @@ def test_an_evaluation_ends_after_the_gateways_one_wait_for_a_busy_server(vendor
     with meshnode.connect(seeds=(), models=models), pytest.raises(meshnode.MeshError, match="no score"):
         evaluate(Asks(dspy.LM("mesh/busy", cache=False)))
     assert len(waits) == 1
+
+
+def test_a_judge_that_hides_an_outage_is_not_scored(vendor, monkeypatch):
+    monkeypatch.setattr(vendor, "status", 401)
+    lm = ordinary(vendor, cache=False)
+
+    def judge(*_):
+        try:
+            return bool(lm("Right?"))
+        except dspy.LMError:
+            return False
+
+    app = meshnode.App()
+    app.program("echo")(lambda: lambda inputs: inputs)
+    app.metric("judge")(judge)
+    with meshnode.connect(app=app, seeds=()) as mesh:
+        for metric in (judge, "judge"):
+            with pytest.raises(meshnode.MeshError, match="no score"):
+                mesh.evaluate("echo", [{"n": 1}], metric=metric)
+    with pytest.raises(meshnode.MeshError, match="no score"):
+        Optimize(judge, max_trials=1).compile(Asks(str), trainset=DEVSET)
+
+
+@pytest.mark.parametrize("kind", ["GEPA", "COPRO"])
+def test_a_search_ends_if_its_own_model_is_down_and_charges_its_user(vendor, monkeypatch, kind):
+    monkeypatch.setattr(failures, "OUTAGE_WAIT_S", 0.05)
+    monkeypatch.setattr(vendor, "status", 401)
+    lm = ordinary(vendor, cache=False)
+    users = set()
+    monkeypatch.setattr(requests, "refuse_unmetered", lambda _: users.add(dspy_provider.current_origin().user))
+    if kind == "GEPA":
+        search = dspy.GEPA(lambda a, b, c=None, d=None, e=None: 0.5, max_metric_calls=60, reflection_lm=lm)
+        options = {}
+    else:
+        search = dspy.COPRO(prompt_model=lm, metric=is_right, breadth=2, depth=1)
+        options = {"eval_kwargs": {}}
+    with pytest.raises(meshnode.MeshError, match="no score"):
+        search.compile(Predicts(str), trainset=DEVSET, **options)
+    assert users == {getpass.getuser()}
 
 
 def test_the_judge_of_a_function_counts_against_the_budget(vendor):

@@ -4,6 +4,7 @@ import json
 import subprocess
 import sys
 
+import dspy
 import pytest
 
 import meshnode.runs
@@ -82,6 +83,13 @@ def test_a_label_that_fits_no_type_is_refused_before_any_call(kind, mesh, bill):
     with pytest.raises(InvalidInput, match=r"the label 'evet' of 'urgent' is not a valid bool .* labels=\"written\""):
         run[kind]()
     assert not bill.exists()
+
+
+def test_a_label_that_is_none_of_the_choices_is_refused_if_it_is_to_be_typed():
+    app = meshnode.App()
+    app.program("moods")(lambda: dspy.Predict("note -> mood: Literal['calm', 'angry']"))
+    with meshnode.connect(app=app, seeds=()) as mesh, pytest.raises(InvalidInput, match="'Calm' of 'mood' is not a"):
+        mesh.evaluate("moods", [{"note": "", "mood": "Calm"}], metric=same_flag, labels="typed")
 
 
 def test_such_a_label_is_accepted_if_it_is_blank_or_taken_as_written(mesh, bill):
