@@ -197,7 +197,7 @@ class TaskRecorder:
 
     def note_prediction(self, prediction: Any) -> None:
         """Add a prediction's time to the reply, and its typed objects if the caller's metric needs them."""
-        self._predicted_at = time.monotonic()
+        self._predicted_at = time.time()
         options = self._task.options
         if options is not None and options.returns_objects and isinstance(prediction, TypedPrediction):
             self._objects = prediction.packed_objects(unpack(self._task.inputs))

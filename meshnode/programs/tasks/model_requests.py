@@ -84,7 +84,7 @@ class TaskRequests:
         self._open.discard(request)
         if refusal is not None:
             self.refusal, self._refused_at = refusal, time.monotonic()
-            self._unanswered[hash(request.body)] = refusal, self._refused_at
+            self._unanswered[hash(request.body)] = refusal, time.time()
         elif is_answered:
             if self._unanswered:
                 self._unanswered.pop(hash(request.body), None)

@@ -156,7 +156,7 @@ class TaskReply(msgspec.Struct, array_like=True, frozen=True):
     batch: for the first pairs of `TaskOptions.batch`, as many as it had time for; None where a metric raised.
     objects: the typed example and prediction for a metric in the caller, if requested; see `ProgramAdapter.restorer`.
     caught: one of its model requests failed through no fault of the program, which may have hidden that.
-    predicted_at: when the program returned, by `time.monotonic` on its host.
+    predicted_at: the Unix time at which the program returned, on its host.
     """
 
     prediction: bytes = b""

@@ -42,7 +42,9 @@ async def stub():
 @pytest.fixture
 async def node(nodes, stub, tmp_path, monkeypatch):
     monkeypatch.setenv("MESHNODE_RUNS", f"sqlite:///{tmp_path}/runs.db")
-    return await nodes.start("a", app=load_app(APP), workers=1, models={"m": {"base": stub.base, **PRICES}})
+    node = await nodes.start("a", app=load_app(APP), workers=1, models={"m": {"base": stub.base, **PRICES}})
+    await until(lambda: node.mesh.state.freshness.is_synced)
+    return node
 
 
 async def limit(node, account, usd):
