@@ -62,7 +62,7 @@ async def precheck_labels(
     is_new = not isinstance(request.run, str)
     if is_new and not has_predictions:
         examples = await with_checked_labels(mesh, program, metric, examples, limit)
-    check = _LabelCheck(mesh, program, metric, split_model(state)[0], refuses_misfits=is_new)
+    check = _LabelCheck(mesh, program, metric, split_model(state)[0], validates=is_new)
     if not (may_have_types and await check.find_node(request)):
         return examples
     copies = None if can_be_read_again(examples) else SpillBuffer[Any](_pack_copy, unpack)
@@ -88,15 +88,13 @@ async def precheck_labels(
 
 
 class _LabelCheck:
-    """The requests to one node's worker. refuses_misfits: also look for labels that do not fit their types."""
+    """The requests to one node's worker. validates: also refuse labels that are invalid for their types."""
 
-    def __init__(
-        self, mesh: Mesh, program: str, metric: Metrics, state: bytes | None, *, refuses_misfits: bool
-    ) -> None:
+    def __init__(self, mesh: Mesh, program: str, metric: Metrics, state: bytes | None, *, validates: bool) -> None:
         self._mesh = mesh
         self._program = program
         self._state = state
-        self._refuses_misfits = refuses_misfits
+        self._validates = validates
         metrics = as_list(metric)
         self._names = [one for one in metrics if isinstance(one, str) and one != NO_METRIC]
         self._options = {labels_of(one) for one in metrics if callable(one) and is_users(one)}  # of the functions
@@ -106,7 +104,7 @@ class _LabelCheck:
     async def find_node(self, request: RunRequest) -> bool:
         """Return whether the examples need checking, as a node of any release and app version reports."""
         may_lack_option = None in self._options or self._needs_import or not all(map(is_built_in, self._names))
-        if not (may_lack_option or (self._refuses_misfits and (self._names or "typed" in self._options))):
+        if not (may_lack_option or (self._validates and (self._names or "typed" in self._options))):
             return False
         members = [one for one in self._mesh.members() if can_run(one, self._program, request.tags)]
         if request.distributed is False or not members:
@@ -120,7 +118,7 @@ class _LabelCheck:
             options = self._options_with(report)
             needs_types = "typed" in options or self._compared_outputs(report)
             lacks_option = None in options or self._needs_import
-            if (lacks_option and report.may_differ) or (self._refuses_misfits and needs_types):
+            if (lacks_option and report.may_differ) or (self._validates and needs_types):
                 self._node_id = node_id
                 return True
         return False
@@ -137,9 +135,9 @@ class _LabelCheck:
         if report.difference and None in options:
             name = next((one for one in self._names if report.options.get(one, "") is None), None)
             raise labels_error(report.difference, name)
-        for output, misfit in report.misfits.items():
-            if self._refuses_misfits and ("typed" in options or output in self._compared_outputs(report)):
-                raise InvalidInput(f'{misfit}; correct the data, or convert it in a metric with labels="written"')
+        for output, message in report.validation_errors.items():
+            if self._validates and ("typed" in options or output in self._compared_outputs(report)):
+                raise InvalidInput(f'{message}; correct the data, or convert it in a metric with labels="written"')
 
     def _options_with(self, report: LabelReport) -> set[Labels | None]:
         """Return the options of all of the user's metrics."""

@@ -20,18 +20,18 @@ _SHORT = reprlib.Repr(maxlevel=2, maxstring=60, maxother=60)
 
 
 class LabelReport(msgspec.Struct):
-    """What a worker has found in the labels of some examples of a DSPy program.
+    """The result of a worker's check of some labels against a DSPy program's output types.
 
     options: those of the app's metrics. without_text_form: the outputs that are truth values, dates or times.
     may_differ: an output is not text. difference: the first of the `label_differences`.
-    misfits: describes a label that does not fit, by output.
+    validation_errors: a message about the first invalid label of each output.
     """
 
     options: dict[str, Labels | None]
     without_text_form: list[str]
     may_differ: bool
     difference: str = ""
-    misfits: dict[str, str] = {}
+    validation_errors: dict[str, str] = {}
 
 
 def with_labels(metric: Callable[..., Any], labels: Labels | None) -> Callable[..., Any]:

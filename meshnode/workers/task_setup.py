@@ -72,9 +72,9 @@ def _inspect(app: App, programs: Programs, task: Task, inputs: Mapping[str, Any]
         options = _label_options(app.metrics, task)
         report = LabelReport(options, served.outputs_without_text_form(), served.has_typed_outputs())
         for packed in inputs[LABEL_REPORT]:
-            difference, misfits = served.label_problems(*unpack(packed))
+            difference, validation_errors = served.label_problems(*unpack(packed))
             report.difference = report.difference or difference
-            report.misfits = misfits | report.misfits
+            report.validation_errors = validation_errors | report.validation_errors
         return {LABEL_REPORT: msgspec.to_builtins(report)}
     return programs.describe(task.program, task.state, "with_reflection_prompt" in inputs, inputs.get("metrics", ()))
 

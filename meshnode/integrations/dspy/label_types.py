@@ -23,11 +23,11 @@ _NOT_TEXT = (bool, date, datetime, time)
 class CheckedLabels(NamedTuple):
     """values: the labels by column, as objects if they fit their types. For the warnings, see `MetricValues`.
 
-    misfits: describes the other labels by output, unless they are blank.
+    validation_errors: a message for each label that is neither valid nor blank, by output.
     """
 
     values: dict[str, Any]
-    misfits: dict[str, str]
+    validation_errors: dict[str, str]
     warnings: list[str]
     typed_warnings: list[str]
 
@@ -94,7 +94,9 @@ def check_labels(written: Mapping[str, Any], outputs: Mapping[str, Any], predict
                 warnings = checked.typed_warnings if is_text else checked.warnings
                 flaw = _explained(error, label, kinds[name])
                 if not (is_text or label is None or str(label).strip() == ""):
-                    checked.misfits[name] = f"the label {label!r:.60} of {name!r} is {not_valid(kinds[name], flaw)}"
+                    checked.validation_errors[name] = (
+                        f"the label {label!r:.60} of {name!r} is {not_valid(kinds[name], flaw)}"
+                    )
                 problem = invalid_value_warning(name, kinds[name], flaw)
                 warnings.append(f'{problem}, or convert it in a metric with labels="written"{EXAMPLE}{label!r:.60}')
                 continue

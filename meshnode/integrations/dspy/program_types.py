@@ -127,7 +127,8 @@ class TypedExample:
     def label_problems(self) -> tuple[str, dict[str, str]]:
         """Describe the first label to which the signatures give another form, if any, and those that do not fit."""
         checked = check_labels(self._untyped, self._types.outputs, {})
-        return next(iter(label_differences(self._untyped, checked.values).values()), ""), checked.misfits
+        difference = next(iter(label_differences(self._untyped, checked.values).values()), "")
+        return difference, checked.validation_errors
 
     def as_demo(self) -> tuple[dict[str, Any], bytes | None]:
         """Return the fields that differ in a demo that DSPy has saved, and an `Original` that restores them."""

@@ -117,14 +117,17 @@ async def arefuse_unmetered(lm: Any) -> None:
 def refuse_uncovered(*code: Any, has_budget: bool = False) -> None:
     """Raise InvalidInput if a budget applies to this code, and cannot limit one of its clients."""
     node = dspy_provider.metering_node()
-    if job_hook() is not None or not (has_budget or node) or not (gaps := uncovered_clients(*code)):
+    if job_hook() is not None or (node is None and not has_budget):
         return
+    gaps = uncovered_clients(*code)
+    if not gaps:
+        return
+    error = uncovered_error(gaps[0])
     if has_budget:
-        raise uncovered_error(gaps[0])
-    if node is not None and node.may_block():
+        raise error
+    if node is not None and node.may_block():  # only the node knows the other budgets
         call = Call("unknown", "chat", b"{}", origin=dspy_provider.current_origin())
-        request = DirectRequest(call, None, why_unmetered=str(uncovered_error(gaps[0])))
-        wait_for(node.submit(_admit_and_release(node, request)))
+        wait_for(node.submit(_admit_and_release(node, DirectRequest(call, None, why_unmetered=str(error)))))
 
 
 def _budget_check(lm: Any) -> tuple[NodeServices, DirectRequest] | None:
