@@ -248,7 +248,7 @@ def choice_of(value: Any) -> str | None:
     for pattern in (_STATED, *_CHOSEN):
         if found := list(re.finditer(pattern, text)):
             return _single_letter(found[-1])
-    if re.fullmatch(r"\W*A \w+ [B-Z]\W*", text):  # "A or B" in any language, whose "A" looks like an article
+    if re.fullmatch(r"\W*A \w{1,4} [B-Z]\W*", text):  # "A or B" in any language, whose "A" looks like an article
         return None
     found = [one for one in re.finditer(_LONE_CAPITAL, text) if one[1]]
     return _single_letter(found[-1]) if len({one[1] for one in found}) == 1 else None

@@ -118,6 +118,7 @@ def test_choices(language):
         (choice, "B", "A lub B", 0),
         (choice, "C", "B lub C", 0),
         (choice, "B", "I think B", 1),
+        (choice, "B", "A letra B", 1),
         (choice, "Б", "В итоге Б", 1),
         (contains, "can", "I can't", 0),
         (contains, "El Salvador", "Salvador, Brazil", 0),
