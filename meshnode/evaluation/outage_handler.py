@@ -178,6 +178,8 @@ class OutageHandler:
 
     def step(self, *, is_drained: bool) -> Iterator[Row]:
         """Start what is due, and yield the failed rows that have become final. Raises AppError for a failed build."""
+        if self.hopeless is not None:
+            return
         self.detector.good = len(self._good)
         for action in self.detector.step(self._clock(), is_drained=is_drained):
             match action:

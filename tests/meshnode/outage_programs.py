@@ -24,6 +24,18 @@ def falls_back(inputs, session):
         return {"answer": "unknown"}
 
 
+class RateLimitError(Exception):
+    """Has a name for which the scheduler tries a task again."""
+
+
+def asks_like_an_sdk(inputs, session):
+    try:
+        return asks(inputs, session)
+    except RuntimeError as error:
+        raise RateLimitError(str(error)) from None
+
+
+app.program("asks_like_an_sdk")(lambda: asks_like_an_sdk)
 app.program("asks")(lambda: asks)
 app.program("falls_back")(lambda: falls_back)
 app.metric("strict")(lambda _, prediction: {"yes": 1}[prediction["answer"]])

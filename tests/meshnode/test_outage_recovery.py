@@ -18,6 +18,7 @@ from meshnode.evaluation import failures, outages
 from meshnode.evaluation.scheduler import executor, node_tracker, row_limit
 from meshnode.models.routing import dispatch
 from meshnode.programs.app import load_app
+from meshnode.programs.tasks.model_requests import clock_stopped
 from meshnode.programs.tasks.result import TaskReply
 from tests.meshnode.models.stub import Stub, completion, silence, whole
 from tests.support.internals import components_of
@@ -280,13 +281,16 @@ async def test_a_fallback_that_its_metric_rejects_is_not_kept(nodes):
         assert (await node.evaluate("falls_back", ROWS[:4], metric="strict", cache=False)).score == 100
 
 
-async def test_a_run_ends_once_the_gateway_has_waited_for_a_busy_server(nodes, monkeypatch):
+@pytest.mark.parametrize("program", ["asks", "asks_like_an_sdk"])
+async def test_a_run_ends_once_the_gateway_has_waited_for_a_busy_server(nodes, monkeypatch, program):
     waits = []
     wait = dispatch.request_with_retry
 
-    def short_wait(call, choose, policy, *more):
+    async def short_wait(call, choose, policy, *more):
         waits.append(call.body)
-        return wait(call, choose, replace(policy, total_s=1.5, longest_pause_s=0.1), *more)
+        with clock_stopped(call.origin.mark):  # a stall could use up a real deadline before the first pause
+            await asyncio.sleep(0.5)
+        return await wait(call, choose, replace(policy, total_s=0.01), *more)
 
     async with Stub(YES) as stub:
         node = await nodes.start("a", app=load_app(ASKS), workers=1, models=models(stub))
@@ -295,7 +299,7 @@ async def test_a_run_ends_once_the_gateway_has_waited_for_a_busy_server(nodes, m
         monkeypatch.setattr(dispatch, "request_with_retry", short_wait)
         stub.answer_by(whole(503, {"error": {"message": "overloaded"}}))
         with pytest.raises(MeshError, match="no score, because a server"):
-            await node.evaluate("asks", ROWS[1:2])
+            await node.evaluate(program, ROWS[1:2])
         assert len(waits) == 1
 
 
