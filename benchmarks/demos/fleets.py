@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from statistics import median
 
 from meshnode.core.logs import configure_logs
-from meshnode.optimization.demos.round_spec import DemoCount, Tolerance
+from meshnode.optimization.options import DemoCount, Tolerance
 from tests.meshnode.optimization.demos.world import World, knows_shown_labels, labeled
 
 SEEDS = range(401, 406)  # development uses seeds from 0

@@ -29,13 +29,14 @@ from benchmarks.demos.real_model import cells, paired
 from benchmarks.demos.small_model import SmallModel
 from meshnode.core.serialization import pack
 from meshnode.optimization import ladder
-from meshnode.optimization.data_split import Inputs, take_test
 from meshnode.optimization.demo_fields import DemoFields
 from meshnode.optimization.demo_labels import DemoLabels
 from meshnode.optimization.demo_list import demo_list
-from meshnode.optimization.demos.estimate import TEST_SHARE, held_out_count
 from meshnode.optimization.demos.round_data import RoundData
 from meshnode.optimization.demos.round_spec import FIRST_VERSION, RoundSpec
+from meshnode.optimization.options import TEST_SHARE
+from meshnode.optimization.pipeline.split_by_inputs import Inputs, take_test
+from meshnode.optimization.pipeline.test import held_out_count
 from meshnode.optimization.search_space import SEARCH_VERSION
 from meshnode.optimization.search_versions import rules_of
 
@@ -48,7 +49,7 @@ def selection_list(version: int, examples: Sequence[Example], seed: int) -> list
     inputs = Inputs(["text"])
     if rules_of(version).groups_copies:
         inputs = inputs.with_copies(examples)
-    train, _ = take_test(examples, inputs, TEST_SHARE, held_out_count(len(examples)), ())
+    train, _ = take_test(examples, inputs, TEST_SHARE, held_out_count(len(examples), TEST_SHARE), ())
     options = {"seed": seed, "inputs": ("text",), "is_upgraded": True, "is_auto": True, "version": version}
     data = RoundData(RoundSpec("", "label", "exact", pack(train), 0.0, **options), ladder.TOP)
     return ladder.shuffled_rungs(data.sources, random.Random(seed))

@@ -27,7 +27,7 @@ from benchmarks.demos import baselines, label_app
 from benchmarks.demos.public_tasks import TASKS, TEST, Problem, sample
 from benchmarks.demos.small_model import SmallModel
 from meshnode.core.logs import configure_logs
-from meshnode.optimization.held_out import is_worse
+from meshnode.optimization.pipeline.test import is_worse
 from tests.support.waiting import until
 
 METHODS = ("select", "optimize")

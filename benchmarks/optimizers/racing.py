@@ -25,7 +25,7 @@ from statistics import fmean
 from meshnode.evaluation.intervals import MeanInterval
 from meshnode.evaluation.racing import Race, Rule, Step, drop_trailing, shuffled
 from meshnode.evaluation.results import Row
-from meshnode.optimization.held_out import measure
+from meshnode.optimization.pipeline.test import measure
 
 Matrix = list[list[float]]  # by candidate and example
 FIRST_SEED = 10_000  # the rule's constants were chosen on other orders of the examples

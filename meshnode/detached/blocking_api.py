@@ -10,8 +10,7 @@ from meshnode.evaluation.dataset import Examples
 from meshnode.evaluation.options import DetachedEvaluateOptions
 from meshnode.evaluation.results import EvaluationResult
 from meshnode.optimization.demos import Selection
-from meshnode.optimization.demos.request import DetachedSelectOptions
-from meshnode.optimization.options import DetachedOptimizeOptions
+from meshnode.optimization.options import DetachedOptimizeOptions, DetachedSelectOptions
 from meshnode.optimization.results import BestState, OptimizationResult
 from meshnode.programs.metric_labels import Labels
 from meshnode.state.blocking_api import Runner

@@ -60,37 +60,45 @@ INTEGER = Rule(lambda given: isinstance(given, SupportsIndex), "an integer")
 STRINGS = Rule(_are_texts, "a list of strings")
 SECONDS = Rule(lambda given: isinstance(given, int | float) and given > 0, "a number of seconds above 0")
 _LABELS = Rule(lambda given: isinstance(given, str) and given in LABELS, "'typed' or 'written'").or_none()
-_COUNT = Rule(lambda given: isinstance(given, int) and given > 0, "an integer above 0")
+COUNT = Rule(lambda given: isinstance(given, int) and given > 0, "an integer above 0")
 _NAME = Rule(is_run_name, "1 to 64 letters, digits, '.', '_' or '-', other than 'last'")
-_MODEL = Rule(lambda given: isinstance(given, str) and given != "", "the name of a mesh model")
+MODEL = Rule(lambda given: isinstance(given, str) and given != "", "the name of a mesh model")
 _TAGS = Rule(_are_tags, "a dict of strings, such as {'zone': 'a'}")
-_STORE = Rule(lambda given: isinstance(given, str) or hasattr(given, "create_run"), "the URL of a store")
-_RUN = Rule(lambda given: isinstance(given, str) or hasattr(given, "run_id"), "the id of a run")
+STORE = Rule(lambda given: isinstance(given, str) or hasattr(given, "create_run"), "the URL of a store")
+RUN = Rule(lambda given: isinstance(given, str) or hasattr(given, "run_id"), "the id of a run")
 _DISTRIBUTED = Rule(
     lambda given: isinstance(given, bool) or (isinstance(given, str) and given == "auto"), "True, False or 'auto'"
 )
 
 
-class RunOptions(TypedDict, total=False):
-    """The options of every evaluation and optimization, attached or detached. All are JSON values.
+class BasicOptions(TypedDict, total=False):
+    """The options of every evaluation, optimization and demo selection. All are JSON values.
 
     Attributes:
-        distributed: "auto" uses peers that have the program and falls back to this process, even mid-run. True requires
-            a peer. False runs locally only.
         tags: only nodes that carry all of them are used.
         task_timeout_s: the timeout for one example; by default, the node's setting.
         name: a name to use instead of the run's id.
         budget_usd: the spending limit on the mesh's models, for the run's whole life. Finished work is kept. A
             resumed run inherits it.
+    """
+
+    tags: Annotated[Mapping[str, str] | None, _TAGS]
+    task_timeout_s: Annotated[Annotated[float, msgspec.Meta(gt=0, le=86_400)] | None, SECONDS]
+    name: Annotated[str | None, _NAME.or_none()]
+    budget_usd: Annotated[float | None, NUMBER.or_none()]
+
+
+class RunOptions(BasicOptions, total=False):
+    """The further options of every evaluation and optimization, attached or detached. All are JSON values.
+
+    Attributes:
+        distributed: "auto" uses peers that have the program and falls back to this process, even mid-run. True requires
+            a peer. False runs locally only.
         pin_variables: keep the values that the shared variables have at the start.
         wait_out_outages: wait without a time limit for any unavailable service, and for nodes.
     """
 
     distributed: Annotated[Literal["auto"] | bool, _DISTRIBUTED]
-    tags: Annotated[Mapping[str, str] | None, _TAGS]
-    task_timeout_s: Annotated[Annotated[float, msgspec.Meta(gt=0, le=86_400)] | None, SECONDS]
-    name: Annotated[str | None, _NAME.or_none()]
-    budget_usd: Annotated[float | None, NUMBER.or_none()]
     pin_variables: Annotated[bool, FLAG]
     wait_out_outages: Annotated[bool, FLAG]
 
@@ -115,8 +123,8 @@ class AttachedOptions(TypedDict, total=False):
         keep: without `run` and `runs`, save the run in the user's store, in the background.
     """
 
-    runs: Annotated[Runs | str | None, _STORE.or_none()]
-    run: Annotated[Any, _RUN.or_none()]
+    runs: Annotated[Runs | str | None, STORE.or_none()]
+    run: Annotated[Any, RUN.or_none()]
     keep: Annotated[bool, FLAG]
 
 
@@ -149,8 +157,8 @@ class EvaluationOptions(RunOptions, total=False):
     retry_timeouts: Annotated[bool, FLAG]
     same_app: Annotated[bool, FLAG]
     total: Annotated[int | None, INTEGER.or_none()]
-    model: Annotated[str | None, _MODEL.or_none()]
-    limit: Annotated[int | None, _COUNT.or_none()]
+    model: Annotated[str | None, MODEL.or_none()]
+    limit: Annotated[int | None, COUNT.or_none()]
     cache: Annotated[bool, FLAG]
     predictions: Annotated[bool, FLAG]
     budget: Annotated[float | None, NUMBER.or_none()]

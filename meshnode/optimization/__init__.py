@@ -1,5 +1,8 @@
 """Improves a program's state (instructions, demos, variables) by evaluating candidates on the mesh.
 
+    pipeline                 the steps of every search: read, split, fit to the budget, choose, test, report
+    options, declaration     each option, declared once; what is derived from that
+    request                  validates an optimization, and builds its search space
     search_space, mutation   the states that may be tried; sampling, mutation and crossover
     strategies, registry     random, bootstrap, beam, genetic, and plugins of the group "meshnode.strategies"
     reflective               the strategy gepa, which writes instructions
@@ -19,12 +22,11 @@
     no_signal, signal_check  stop a search in which every score is 0
     finite                   tries the states of a finite space without repeats
     trial_runner             evaluates candidates in batches, which `evaluation.race_runner` schedules
-    data_split, near_copies  divide the examples by the program's inputs; `division` does so for an optimization
     search_versions          the rules that a stored run resumes with; `run_version` chooses those of a new one
-    held_out, reserve        the test set's score; the part of a dollar budget that is kept for them
+    reserve                  the part of a dollar budget that is kept for the test
     history                  persists every trial and finished example
     in_process               a search without a node, for `meshnode.dspy`
-    search                   the parts of a running search: its stages, budget, races, final evaluation and reports
+    search                   the parts of a running search: its budget, races, test and reports
     optimizer                runs a strategy on a `Mesh`; `optimize` is the public API
 
 Strategies are deterministic given the seed, data and scores. A run is resumed by replaying its strategy with the stored

@@ -7,10 +7,12 @@ from typing import Any
 
 import msgspec
 
+from meshnode.core.text.json_text import to_common_json
 from meshnode.evaluation.labels import is_label_name
 from meshnode.evaluation.metrics import compared_field
 from meshnode.optimization.demo_groups import Example, label_field
 from meshnode.programs.adapters import Predictor
+from meshnode.programs.nearest_demos import fields_or_text
 
 _OWN_PREFIX = "mesh."  # of the keys that a search adds to an example
 
@@ -65,3 +67,8 @@ def named_labels(columns: set[str], metric: object) -> set[str]:
 
 def _is_own(name: object) -> bool:
     return isinstance(name, str) and name.startswith(_OWN_PREFIX)
+
+
+def demo_json(fields: Mapping[str, Any]) -> bytes:
+    """Encode fields as JSON, by name. Nested objects keep their order, because prompts show it."""
+    return to_common_json({str(name): fields[name] for name in sorted(fields, key=str)}, fields_or_text)

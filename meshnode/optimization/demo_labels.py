@@ -23,8 +23,7 @@ from meshnode.core.text.counts import counted
 from meshnode.core.text.json_text import to_json
 from meshnode.core.text.words import SPLITTER, Splitter
 from meshnode.optimization.demo_fields import DemoFields
-from meshnode.optimization.demo_groups import MAX_EXAMPLES, MAX_LABEL_CHARS, DemoClass, group_classes
-from meshnode.optimization.held_out import Example
+from meshnode.optimization.demo_groups import MAX_EXAMPLES, MAX_LABEL_CHARS, DemoClass, Example, group_classes
 
 MAX_DISTINCT = 0.75  # of a field's values; with more, it holds free answers
 MAX_RARE = 2  # examples of a tag that may be a slip, if usual ones have `RARE_FACTOR` times as many

@@ -15,9 +15,16 @@ from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from fractions import Fraction
 
-from meshnode.optimization.demo_groups import DemoClass, Vector, group_classes, in_turns, word_vectors, words_of
+from meshnode.optimization.demo_groups import (
+    DemoClass,
+    Example,
+    Vector,
+    group_classes,
+    in_turns,
+    word_vectors,
+    words_of,
+)
 from meshnode.optimization.demo_labels import DemoLabels
-from meshnode.optimization.held_out import Example
 from meshnode.optimization.ladder import GROUPS
 
 MIN_CHOICE = 2  # examples for each demo, from which on the list is made to resemble them

@@ -29,9 +29,9 @@ MIN_AFFORDABLE = 64  # runs of the base and the whole list; fewer leave too litt
 class DemoSizes:
     """A `Strategy` that proposes prefixes of one list, on each model. most: the limit of that list's length."""
 
-    def __init__(self, space: Space, rng: random.Random, most: int) -> None:
+    def __init__(self, space: Space, seed: int, most: int) -> None:
         self._space = space
-        self._rng = rng
+        self._rng = random.Random(seed if space.rules.is_one_search else f"sizes {seed}")
         self._indexes = ladder.longest_list(space.listed[:most], lambda at: _size_bytes(space.demo(at)))
         self._trials: list[Trial] = []
         self._sizes: dict[int, int] = {} if demo_count(space.base) else {0: 0}  # by trial
@@ -80,7 +80,8 @@ class DemoSizes:
             return Step({})
         if not all(one.scores for one in own.values()):
             return Step(dict.fromkeys(own, FIRST_BATCH))
-        step = ladder.step_down(own, min(examples, ladder.SCORED_EXAMPLES), self._sizes.__getitem__)
+        scored = min(examples, ladder.SCORED_EXAMPLES)
+        step = ladder.step_down(own, scored, self._sizes.__getitem__, by_batches=self._space.rules.is_one_search)
         return Step(dict.fromkeys(step.wanted, examples), step.dropped) if len(step.wanted) == 1 else step
 
     def _in_rounds(self) -> Iterator[list[Candidate]]:

@@ -72,10 +72,13 @@ def shuffled_rungs[T](demos: Sequence[T], rng: random.Random) -> list[T]:
     return [demo for part in parts for demo in rng.sample(part, len(part))]
 
 
-def step_down(entrants: Mapping[Any, Entrant], examples: int, size_of: Callable[[Any], int] = int) -> Step:
+def step_down(
+    entrants: Mapping[Any, Entrant], examples: int, size_of: Callable[[Any], int] = int, *, by_batches: bool = False
+) -> Step:
     """Compare the longest remaining list with the next rung; a `Rule`. size_of: returns a key's number of demos.
 
     A tie goes to the shorter list. Only the winner remains at the end.
+    by_batches: ignore the scores after the batch that decides a pair, which only some searches have.
     """
     left = sorted(entrants, key=size_of, reverse=True)
     while len(left) > 1:
@@ -85,6 +88,9 @@ def step_down(entrants: Mapping[Any, Entrant], examples: int, size_of: Callable[
             continue
         rival = next((key for key in left[1:] if size_of(key) in RUNGS), left[-1])
         pairs = list(zip(entrants[best].scores, entrants[rival].scores, strict=False))
+        if by_batches:
+            ends = range(FIRST_BATCH, len(pairs), FIRST_BATCH)
+            pairs = pairs[: next((end for end in ends if _lead_in_examples(pairs[:end]) >= MARGIN), None)]
         lead = _lead_in_examples(pairs)
         if len(pairs) < examples and lead < MARGIN:
             wanted = dict.fromkeys((best, rival), len(pairs) + FIRST_BATCH)

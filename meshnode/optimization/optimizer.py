@@ -3,7 +3,7 @@
 strategy -> candidates -> race with the best so far -> trials -> strategy ... -> held-out test
                             |-> history: rows, scores, checkpoints
 
-The search itself starts in `search.stages.Stages.run`.
+The search itself starts in `search.choose.Stages.run`.
 """
 
 from __future__ import annotations
@@ -28,17 +28,22 @@ from meshnode.mesh import Mesh
 from meshnode.models.limits.run_budget import add_advice, within_budget
 from meshnode.models.request_types import Backend
 from meshnode.optimization.history import History
-from meshnode.optimization.options import OptimizeOptions
-from meshnode.optimization.request import OptimizationRequest, PreparedSearch, optimization_request, prepare
+from meshnode.optimization.request import (
+    OptimizationRequest,
+    OptimizeOptions,
+    PreparedSearch,
+    optimization_request,
+    prepare,
+)
 from meshnode.optimization.results import OptimizationResult
 from meshnode.optimization.search.budget import SearchBudget
+from meshnode.optimization.search.choose import Stages
 from meshnode.optimization.search.context import SearchContext
-from meshnode.optimization.search.final_evaluation import FinalEvaluation
 from meshnode.optimization.search.race_rules import example_order
 from meshnode.optimization.search.races import Races
 from meshnode.optimization.search.recorder import TrialRecorder
 from meshnode.optimization.search.reports import Reporter
-from meshnode.optimization.search.stages import Stages
+from meshnode.optimization.search.test import FinalEvaluation
 from meshnode.optimization.search.trials import BASE, Trials
 from meshnode.optimization.signal_check import SignalCheck
 from meshnode.optimization.trial_runner import TrialRunner

@@ -13,7 +13,7 @@ from meshnode.errors import BudgetUsedUp
 from meshnode.evaluation.batched import BatchedEvaluation
 from meshnode.evaluation.results import Spent
 from meshnode.models.limits.run_budget import account_of_run
-from meshnode.optimization.sampling import Sample
+from meshnode.optimization.pipeline.fit import Sample
 
 MAX_SHARE = 0.5  # of the budget
 MARGIN = 1.15

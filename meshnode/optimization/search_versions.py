@@ -31,6 +31,7 @@ class SearchRules(NamedTuple):
     follows_labels: bool = False  # see `demo_fields`, `demo_labels` and `demo_list`
     groups_copies: bool = False  # see `near_copies`
     protects_runs: bool = False  # see `teacher_demos`
+    is_one_search: bool = False  # a selection and an optimization sample, split and choose a size alike
     splitter: Splitter = 1  # finds the words by which examples are compared
 
 
@@ -41,7 +42,7 @@ RULES[4] = RULES[3]._replace(races_kinds=True)
 RULES[5] = RULES[4]._replace(samples=True, skips_ignored=True)
 RULES[6] = RULES[5]._replace(teaches_steps=True, types_demos=True)
 RULES[7] = RULES[6]._replace(follows_labels=True, groups_copies=True, protects_runs=True)
-RULES[8] = RULES[7]._replace(splitter=2)
+RULES[8] = RULES[7]._replace(splitter=2, is_one_search=True)
 
 
 def rules_of(version: int) -> SearchRules:

@@ -14,6 +14,7 @@ from typing import Any
 import msgspec
 
 from meshnode.optimization.mutation import other_models
+from meshnode.optimization.options import LABELED
 from meshnode.optimization.search_space import Candidate, Space, Trial, digest
 from meshnode.programs.adapters import Predictor
 from meshnode.programs.dspy_state import BARE
@@ -92,8 +93,9 @@ def teacher_for(space: Space, indexes: Sequence[int], model: str | None = None) 
         model = space.teaching.model or model
         if not space.traced:  # only a DSPy program's run leaves out its own example
             shown = sorted(set(range(len(space.demos))).difference(indexes))
+    most = LABELED if space.chooses_size and space.rules.is_one_search else space.shown
     if space.shows_labeled:
-        state["demos"] = [space.demo(index) for index in shown[: space.shown]]
+        state["demos"] = [space.demo(index) for index in shown[:most]]
     if model is not None:
         state[MODEL] = model
     return Candidate(state, note="teacher", collect=tuple(indexes))

@@ -14,7 +14,7 @@ from meshnode.errors import InvalidInput
 from meshnode.evaluation.failures import summarize
 from meshnode.evaluation.results import Row
 from meshnode.evaluation.run_writer import OpenRun
-from meshnode.optimization.sampling import store_figure, stored_figure
+from meshnode.optimization.pipeline.fit import store_figure, stored_figure
 from meshnode.optimization.teaching import Teaching
 from meshnode.programs.tasks.result import TaskError
 from meshnode.recovery import Category, Reason, Severity, category_of_name

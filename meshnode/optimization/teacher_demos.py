@@ -10,8 +10,8 @@ from collections.abc import Collection, Iterable, Mapping
 from typing import Any, TypeAlias
 
 from meshnode.optimization.demo_fields import DemoFields
+from meshnode.optimization.demo_groups import Example
 from meshnode.optimization.demo_labels import is_blank, values_of
-from meshnode.optimization.held_out import Example
 
 #: The inputs and outputs of each predictor's last call.
 Steps: TypeAlias = Mapping[str, Mapping[str, Any]]

@@ -81,11 +81,6 @@ class Teaching(msgspec.Struct, frozen=True, omit_defaults=True):
         return min(most, max(MIN_RUNS, int(BUDGET_SHARE * budget / price)))
 
 
-def teaching_of(teacher: str | Teaching | None) -> Teaching | None:
-    """Convert the option `teacher`, which users give as a model's name."""
-    return Teaching(teacher) if isinstance(teacher, str) else teacher
-
-
 def batch_end(done: int, missing: int, total: int) -> int:
     """Return how many of `total` examples a teacher has run after its next batch; `done` if it is to stop.
 

@@ -28,14 +28,14 @@ from meshnode.evaluation.results import Row, Spent, percent, plain
 from meshnode.evaluation.run_writer import OpenRun
 from meshnode.evaluation.scheduler.plan import SchedulerLimits
 from meshnode.mesh import Mesh
+from meshnode.optimization.demo_groups import Example
 from meshnode.optimization.demo_kinds import fitting
 from meshnode.optimization.demos.round_spec import BOOTSTRAPPED
 from meshnode.optimization.demos.teacher_runs import teacher_keys, teacher_metric
-from meshnode.optimization.held_out import Example
 from meshnode.optimization.in_process import LABELED_STEPS
+from meshnode.optimization.pipeline.fit import JobBudget, bootstrap_factor
 from meshnode.optimization.request import OptimizationRequest
 from meshnode.optimization.results import merge_failures
-from meshnode.optimization.sampling import JobBudget, bootstrap_factor
 from meshnode.optimization.score_scale import demo_threshold, real_scores
 from meshnode.optimization.search_space import Candidate, Space, State, Trial
 from meshnode.optimization.teacher_check import warn_of_failures

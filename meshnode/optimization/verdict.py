@@ -13,7 +13,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from meshnode.optimization.cost_rules import is_confirmed, is_like, next_on_target
-from meshnode.optimization.held_out import MIN_TEST, is_worse, why_worse
+from meshnode.optimization.pipeline.test import MIN_TEST, is_worse, why_worse
 from meshnode.optimization.results import HeldOut
 from meshnode.optimization.search_space import Trial, best_of, digest
 

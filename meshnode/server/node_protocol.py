@@ -15,6 +15,7 @@ if TYPE_CHECKING:
     from meshnode.core.config.node import Config
     from meshnode.gateway.api_key import SharedKey
     from meshnode.models.service import Models
+    from meshnode.optimization.demos import Demos
     from meshnode.optimization.promotion import Programs
 
 
@@ -92,6 +93,11 @@ class ServedNode(Protocol):
     @property
     def models(self) -> Models:
         """The mesh's models."""
+        ...
+
+    @property
+    def demos(self) -> Demos:
+        """The node's demo selections."""
         ...
 
     @property

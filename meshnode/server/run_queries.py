@@ -31,7 +31,7 @@ from meshnode.models.limits.prices import cost_of
 from meshnode.optimization.demos.request import KIND as SELECTION
 from meshnode.optimization.instruction_diff import diff_instructions
 from meshnode.optimization.parameter_importance import importance_of
-from meshnode.optimization.request import INPUTS
+from meshnode.optimization.pipeline.read import INPUTS
 from meshnode.optimization.results import summary
 from meshnode.optimization.search_space import Trial
 from meshnode.optimization.tradeoff import trade_offs

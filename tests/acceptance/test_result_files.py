@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from meshnode.optimization.data_split import Inputs, take_test
+from meshnode.optimization.pipeline.split_by_inputs import Inputs, take_test
 from tests.e2e.conftest import Cluster, get
 from tests.meshnode.integrations.dspy.model import Model
 from tests.support.commands import COMMANDS

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from meshnode.optimization.data_split import Inputs, take_test
+from meshnode.optimization.pipeline.split_by_inputs import Inputs, take_test
 from tests.acceptance.demo_project import start
 from tests.compatibility.mixed_mesh import Mesh
 from tests.meshnode.integrations.dspy.model import Model

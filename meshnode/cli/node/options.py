@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, Literal, get_args, get_origin
 
 import click
 
+from meshnode.cli.common.generated_flags import GeneratedCommand
 from meshnode.cli.common.options import pairs_of
 from meshnode.core.config.flags import default_text, flag_name, flag_of
 from meshnode.core.runtime.garbage_collection import infrequent_collections
@@ -21,27 +22,12 @@ PATH = click.Path(path_type=Path)
 _TYPES: dict[Any, Any] = {int: click.INT, float: click.FLOAT, Path: PATH}
 
 
-class SettingsCommand(click.Command):
-    """A command with a flag for each node setting, and --config. Their values can be passed directly to `load`.
+class SettingsCommand(GeneratedCommand):
+    """A command with a flag for each field of `Config`, and --config. Their values can be passed directly to `load`."""
 
-    The flags come from the fields of `Config` on first use, so that listing the commands does not import pydantic. An
-    option of the command replaces the flag with the same parameter name.
-    """
-
-    _has_settings = False
-
-    @property
-    def params(self) -> list[click.Parameter]:
-        """The settings flags, followed by the command's own parameters."""
-        if not self._has_settings:
-            own = {parameter.name for parameter in self._params}
-            self._params[:0] = [option for option in _settings_options() if option.name not in own]
-            self._has_settings = True
-        return self._params
-
-    @params.setter
-    def params(self, params: list[click.Parameter]) -> None:
-        self._params = params
+    def generated(self) -> Iterator[click.Option]:
+        """Return the flags."""
+        return _settings_options()
 
 
 def load(file: Path | None, **flags: Any) -> Config:

@@ -53,7 +53,7 @@ def promote(
     if source is None:
         change = post(node, f"{program_path(program)}/rollback")
     else:
-        body = _from_file(source, force) if _is_file(source) else _from_run(program, source, url, node, force)
+        body = _from_file(source, force) if is_file(source) else state_of_run(program, source, url, node, force)
         change = post(node, f"{program_path(program)}/promote", body, timeout_s=BUILD_S)
     if as_json:
         print_json(change)
@@ -61,12 +61,13 @@ def promote(
         print_line(f"{program} runs version {change['version']}: {_source_of(change)}")
 
 
-def _is_file(source: str) -> bool:
+def is_file(source: str) -> bool:
+    """Return whether the source of a state is a file, and not a run."""
     return os.path.isfile(source) or "/" in source or source.endswith((".json", ".pkl"))
 
 
 def _check_tested(result: dict[str, Any], force: bool) -> None:
-    from meshnode.optimization.held_out import why_worse
+    from meshnode.optimization.pipeline.test import why_worse
 
     why = why_worse(result)
     if why is None or result.get("kept_base"):  # the state of such a selection is its base
@@ -91,16 +92,17 @@ def _from_file(source: str, force: bool) -> dict[str, Any]:
     return {"state": state, "source": path.name}
 
 
-def _from_run(program: str, run: str, url: str | None, node: MeshConnection, force: bool) -> dict[str, Any]:
+def state_of_run(program: str, run: str, url: str | None, node: MeshConnection, force: bool) -> dict[str, Any]:
+    """Return a run's state and its source. force: also one that tested worse than its base. Raises InvalidInput."""
     from meshnode.storage.run_liveness import run_status
 
     with load_run(run, url, node if url is None else None) as stored:
         if stored.run.kind == "dspy":
-            raise InvalidInput(f"run {stored.run_id} stores DSPy calls but no state; promote a file from DSPy's save()")
+            raise InvalidInput(f"run {stored.run_id} stores DSPy calls but no state; give a file from DSPy's save()")
         if stored.is_job:
             raise InvalidInput(
                 f"run {stored.run_id} is a job; get its files with `meshnode runs wait {stored.run_id} --out DIR`, "
-                "and promote the state that it saved"
+                "and give the state that it saved"
             )
         if stored.program != program:
             raise InvalidInput(f"run {stored.run_id} is of program {stored.program!r}, not {program!r}")
@@ -111,7 +113,7 @@ def _from_run(program: str, run: str, url: str | None, node: MeshConnection, for
         if status != "done":
             print_status(f"warning: run {stored.run_id} is not complete ({status})")
         if model := stored.settings.get("model"):
-            print_status(f"warning: the run used --model {model}, which is not part of a state and is not promoted")
+            print_status(f"warning: the run used --model {model}, which is not part of its state")
         return {"state": state or {}, "source": f"run {stored.run_id}"}
 
 

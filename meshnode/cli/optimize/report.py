@@ -1,7 +1,9 @@
-"""Prints an optimization's result and trials."""
+"""Prints the report of a search, which is short; `runs show` has the rest."""
 
 from __future__ import annotations
 
+from collections.abc import Callable, Mapping
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -11,24 +13,21 @@ from meshnode.cli.optimize.costs import print_trade_offs, target_pairs
 from meshnode.cli.optimize.result_file import write_state
 from meshnode.cli.runs.resume_hint import resume_hint
 from meshnode.core.text.counts import counted
-from meshnode.core.text.interval_text import describe_difference_interval, format_bounds
 
 ROWS = 20  # rows in the trial table
-NO_GAIN = "none; no candidate beat the base"
 
 
 def report(result: dict[str, Any], out: Path | None, *, as_json: bool) -> None:
     """Write the best state to `out`, or the base if that tested better, and print the result."""
-    from meshnode.cli.runs.rows import format_spend
     from meshnode.optimization.demo_kinds import RETRIEVAL_NOTICE
-    from meshnode.optimization.held_out import why_worse
+    from meshnode.optimization.pipeline.test import why_worse
     from meshnode.programs.nearest_demos import is_retrieval
 
     if why := why_worse(result):
         worse = f"the result is worse than the base: {why}"
         print_warning(worse + (f"; {out} has the base" if out else ""))
         mark_as_shown(worse)
-    write_state(
+    print_loading = write_state(
         result.get("base_state", result["state"]) if why else result["state"], out, result.pop("saved_program", None)
     )
     if result.get("complete") is False:
@@ -42,55 +41,44 @@ def report(result: dict[str, Any], out: Path | None, *, as_json: bool) -> None:
         print_status(f"note: {RETRIEVAL_NOTICE}")
     if as_json:
         print_json(result)
-        return
-    print_trials(result["trials"])
-    print_trade_offs(result)
-    is_untested = result.get("complete") is False and "held_out" not in result
-    dropped = sum("dropped" in one for one in result["trials"])
-    print_pairs(
-        {
-            **held_out_pairs(result.get("held_out"), result["best"]),
-            **({"improvement": "not tested; the budget ran out"} if is_untested else {}),
-            "score": f"{result['score']:.2f} (trial {result['best']}; base {result['base_score']:.2f})",
-            **({"model": result["state"]["mesh_model"]} if "mesh_model" in result["state"] else {}),
-            **target_pairs(result),
-            "trials": f"{len(result['trials'])} ({dropped} dropped early)" if dropped else len(result["trials"]),
-            "scored on": counted(result["examples"], "example"),
-            "demos from": counted(result["train"], "example"),
-            "program runs": result["evaluated"],
-            **({"cached": counted(result["cached"], "row")} if "cached" in result else {}),
-            **failure_pairs(result),
-            "time": f"{result['seconds']:.2f} s",
-            **({"spent": format_spend(result["spent"])} if "spent" in result else {}),
-            "run": result["run"],
-            **({"state": out} if out is not None else {}),
-        }
-    )
-
-
-def held_out_pairs(held_out: dict[str, Any] | None, best: int, base: str = "the base's {:.2f}") -> dict[str, object]:
-    """Return the held-out score and the improvement over the base, for `print_pairs`."""
-    from meshnode.optimization.held_out import why_worse
-
-    if held_out is None:
-        return {"improvement": "not established without a held-out score; give --test FILE" if best else NO_GAIN}
-    bounds = format_bounds(held_out["interval"])
-    details = [f"95 % interval {bounds}"] if bounds else []
-    details.append(counted(held_out["examples"], "test example"))
-    details += [f"{held_out[name]} {name}" for name in ("failed", "cached") if held_out.get(name)]
-    interval = describe_difference_interval(*held_out["difference_interval"])
-    is_worse = why_worse({"held_out": held_out}) is not None
-    if held_out["established"]:
-        verdict = "established"
-    elif is_worse:
-        verdict = "worse than the base"
     else:
-        verdict = "not established"
-    difference = f"{held_out['difference']:+.2f} over {base.format(held_out['base_score'])}"
-    return {
-        "held-out score": f"{held_out['score']:.2f} ({'; '.join(details)})",
-        "improvement": f"{difference} ({interval}); {verdict}" if best else NO_GAIN,
+        _print_result(result)
+    print_loading()
+
+
+def _print_result(result: dict[str, Any]) -> None:
+    from meshnode.optimization.pipeline.report import held_out_pairs
+    from meshnode.programs.nearest_demos import demo_count
+
+    scores = held_out_pairs(result.get("held_out"), result["best"])
+    if result.get("complete") is False and "held_out" not in result:
+        scores["improvement"] = "not tested; the budget ran out"
+    scores["score"] = f"{result['score']:.2f} (trial {result['best']}; base {result['base_score']:.2f})"
+    dropped = sum("dropped" in one for one in result["trials"])
+    chosen = {
+        "demos": demo_count(result["state"]),
+        "model": result["state"].get("mesh_model"),
+        **target_pairs(result),
+        "trials": f"{len(result['trials'])} ({dropped} dropped early)" if dropped else len(result["trials"]),
+        **failure_pairs(result),
     }
+    print_report(result, scores, partial(print_trade_offs, result), chosen)
+
+
+def print_report(
+    result: Mapping[str, Any], scores: Mapping[str, str], print_sizes: Callable[[], None], chosen: dict[str, object]
+) -> None:
+    """Print the scores of an optimization or a selection, given as its JSON, its sizes, its choice and its cost."""
+    from meshnode.cli.runs.rows import format_spend
+
+    print_pairs(scores)
+    print_sizes()
+    if result.get("examples"):
+        chosen["examples"] = f"{result['examples']:,} to score, {result['train']:,} for demos"
+    if result.get("spent"):
+        chosen["spent"] = format_spend(result["spent"])
+    chosen["run"] = result.get("run")
+    print_pairs({name: value for name, value in chosen.items() if value is not None})
 
 
 def print_trials(trials: list[dict[str, Any]]) -> None:

@@ -9,7 +9,8 @@ from __future__ import annotations
 
 import json
 import shlex
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -17,18 +18,23 @@ from meshnode.cli.common.output import print_status
 from meshnode.cli.common.warning_output import print_warning
 
 
-def write_state(state: dict[str, Any], out: Path | None, saved_program: Mapping[str, Any] | None = None) -> None:
-    """Write an optimization's state, if there is a file. saved_program: the JSON of a `SavedProgram`."""
+def write_state(
+    state: dict[str, Any], out: Path | None, saved_program: Mapping[str, Any] | None = None
+) -> Callable[[], None]:
+    """Write an optimization's state, if there is a file, and return a function that prints how to load it.
+
+    saved_program: the JSON of a `SavedProgram`.
+    """
     from meshnode.evaluation.state_edits import aspect_digests, prompt_digests
     from meshnode.evaluation.state_loading import NOT_FOR_DSPY, OPTIMIZATION
     from meshnode.programs.dspy_state import SavedProgram, for_dspy
     from meshnode.programs.state_validation import MODEL
 
     if out is None:
-        return
+        return lambda: None
     if saved_program is None:
         write_file(out, state, None, {}, indent=2)
-        return
+        return partial(print_status, f"the state is in {out}")
     saved = SavedProgram(saved_program["state"], saved_program["models"])
     dspy_state = for_dspy(saved, state)
     keys = dspy_state or {"metadata": NOT_FOR_DSPY}
@@ -43,7 +49,7 @@ def write_state(state: dict[str, Any], out: Path | None, saved_program: Mapping[
         "digests": prompt_digests({**state, **keys}, state),
     }
     loadable = write_file(out, {**state, **keys}, dspy_state, {OPTIMIZATION: notes}, indent=2)
-    print_loading(out, loadable, dspy_state, state)
+    return partial(print_loading, out, loadable, dspy_state, state)
 
 
 def write_file(

@@ -49,7 +49,7 @@ def write_base(found: dict[str, Any], out: Path) -> None:
     if found["dspy_state"]:
         lms = {name: one["lm"] for name, one in predictors_in(found["dspy_state"]).items()}
         saved = {"state": found["dspy_state"], "models": {base[MODEL]: lms} if MODEL in base else {}}
-    write_state(base, out, saved)
+    write_state(base, out, saved)()
 
 
 def read_selection(file: Path) -> Selection:

@@ -7,6 +7,7 @@ import re
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -19,7 +20,7 @@ from meshnode.cli.common.output import (
     print_table,
 )
 from meshnode.cli.common.warning_output import print_once, print_warning, print_warnings
-from meshnode.cli.optimize.report import held_out_pairs
+from meshnode.cli.optimize.report import print_report
 from meshnode.cli.optimize.result_file import print_loading
 from meshnode.cli.optimize.selection_file import write_base, write_selection
 from meshnode.core.text.counts import counted
@@ -27,7 +28,6 @@ from meshnode.core.text.money import amount
 from meshnode.core.text.terminal_escaping import visible
 from meshnode.errors import MeshError
 
-FIRST_DEMOS = 3  # listed after a selection; `demos show` lists all
 MAX_DEMO_CHARS = 400  # in the table; --json and the file have whole demos
 _VARYING_WORD = re.compile(r"\S*\d\S*")  # such as a countdown or a request ID
 
@@ -71,15 +71,13 @@ def report_selection(found: dict[str, Any], out: Path | None, *, as_json: bool) 
     """Write the demos and their proof to `out`, and print the result. Raises MeshError if the search found nothing."""
     has_result = bool(found["demos"]) or _chose_no_demos(found)
     loadable = None
-    written = None
     try:
         if out is not None and found.get("kept_base"):
             write_base(found, out)
         elif out is not None and has_result:
             loadable = write_selection(found, out)
-            written = out
     finally:  # a file that cannot be written must not lose the result
-        print_selection(found, as_json=as_json, is_brief=True, file=written)
+        print_selection(found, as_json=as_json)
     print_warnings(found)
     absent = (found.get("spent") or {}).get("lacks")
     if absent:
@@ -100,10 +98,8 @@ def report_selection(found: dict[str, Any], out: Path | None, *, as_json: bool) 
         print_loading(out, loadable, found["dspy_state"], found.get("base", {}))
 
 
-def print_selection(found: dict[str, Any], *, as_json: bool, is_brief: bool = False, file: Path | None = None) -> None:
-    """Print a `Selection`, given as its JSON. is_brief: list only the first demos. file: where all of them are."""
-    from meshnode.cli.runs.rows import format_spend
-
+def print_selection(found: dict[str, Any], *, as_json: bool) -> None:
+    """Print the report of a `Selection`, given as its JSON."""
     print_verdict = print_status if as_json else print_line
     tested = found.get("held_out")
     if found.get("kept_base"):
@@ -123,29 +119,40 @@ def print_selection(found: dict[str, Any], *, as_json: bool, is_brief: bool = Fa
     scores = selection_score_pairs(found, len(found["demos"]), search_score)
     if not (tested or found.get("run")):  # a bare proof does not say whether it was measured
         del scores["improvement"]
-    print_pairs(scores)
-    if found.get("kept_base"):
-        print_sizes(found["sizes"], None)
-    else:
-        print_sizes(found.get("sizes", ()), len(found["demos"]))
-        _print_demos(found, FIRST_DEMOS if is_brief else len(found["demos"]), file)
+    demos = None if found.get("kept_base") else len(found["demos"])
+    sizes = partial(print_sizes, found.get("sizes", ()), demos)
+    print_report(found, scores, sizes, {"demos": demos, "decided": found["decided"]})
+
+
+def print_vote(found: Mapping[str, Any]) -> None:
+    """Print the demos of a `Selection`, given as its JSON, and who has proposed and signed them."""
+    from meshnode.programs.dspy_state import for_display
+
+    # Earlier releases name the inputs only in the traces of a DSPy program, whose steps have a predictor.
+    steps = (step for trace in found["traces"] for step in trace if "predictor" in step)
+    inputs = found.get("inputs") or [name for step in steps for name in step.get("inputs", ())]
+    rows = [
+        (_host_names(found, by), len(trace), _excerpt(for_display(demo, inputs)))
+        for by, trace, demo in zip(found["proposers"], found["traces"], found["demos"], strict=False)
+    ]
+    if rows:
+        print_gap()
+        print_table(("by", "#steps", "demo"), rows)
     pairs = {
-        "decided": found["decided"],
         "digest": found["digest"],
         "tolerance": describe_tolerance(found),
-        "reason": found["reason"],
         "validators": found["proof"] and _host_names(found, found["proof"]["validators"]),
-        "spent": found.get("spent") and format_spend(found["spent"]),
-        "run": found.get("run"),
     }
     print_pairs({name: value for name, value in pairs.items() if value})
 
 
-def selection_score_pairs(found: Mapping[str, Any], demos: int | None, search: float | None) -> dict[str, object]:
+def selection_score_pairs(found: Mapping[str, Any], demos: int | None, search: float | None) -> dict[str, str]:
     """Return the held-out score, the gain and, if it is given, the score of the search, for `print_pairs`.
 
     found: the JSON of a `Selection`, or the summary of its run.
     """
+    from meshnode.optimization.pipeline.report import held_out_pairs
+
     tested = found.get("held_out")
     has_base = found.get("has_base")
     pairs = held_out_pairs(tested, 1) if has_base else held_out_pairs(tested, 1, "{:.2f} without demos")
@@ -203,24 +210,6 @@ def _status_of(size: Mapping[str, Any], chosen: int | None) -> str:
 
 def _chose_no_demos(found: Mapping[str, Any]) -> bool:
     return not found["demos"] and any(one["demos"] == 0 for one in found.get("sizes", ()))
-
-
-def _print_demos(found: Mapping[str, Any], most: int, file: Path | None) -> None:
-    from meshnode.programs.dspy_state import for_display
-
-    # Earlier releases name the inputs only in the traces of a DSPy program, whose steps have a predictor.
-    steps = (step for trace in found["traces"] for step in trace if "predictor" in step)
-    inputs = found.get("inputs") or [name for step in steps for name in step.get("inputs", ())]
-    rows = [
-        (_host_names(found, by), len(trace), _excerpt(for_display(demo, inputs)))
-        for by, trace, demo in zip(found["proposers"], found["traces"], found["demos"][:most], strict=False)
-    ]
-    if rows:
-        print_table(("by", "#steps", "demo"), rows)
-    if more := len(found["demos"]) - len(rows):
-        command = f"meshnode runs show {found['run']} --json" if found.get("run") else "--json"
-        print_line(f"and {counted(more, 'more demo')}; see {file or f'`{command}`'}")
-        print_gap()
 
 
 def _host_names(found: Mapping[str, Any], node_ids: Iterable[str]) -> str:

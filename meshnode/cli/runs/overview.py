@@ -7,13 +7,13 @@ from collections.abc import Mapping
 from typing import Any
 
 from meshnode.cli.common.output import brief
-from meshnode.cli.optimize.report import held_out_pairs
 from meshnode.cli.optimize.selection_report import selection_score_pairs
 from meshnode.cli.runs.rows import format_spend, score_pairs
 from meshnode.core.text.counts import counted
 from meshnode.evaluation.conditions import labeled, mixed
 from meshnode.evaluation.options import NO_METRIC
 from meshnode.jobs.receipt import receipt_pairs
+from meshnode.optimization.pipeline.report import held_out_pairs
 from meshnode.storage.run_liveness import MESH_STATUS
 from meshnode.storage.runs import Run
 
@@ -75,7 +75,7 @@ def _outcome_pairs(run: Run) -> dict[str, object]:
     summary = run.summary or {}
     has_score = summary.get("score") is not None and run.settings.get("metric") != NO_METRIC
     shown = score_pairs(summary) if has_score else {}
-    hidden = {MESH_STATUS, "warning", "score", "score_examples", "score_from", *shown}
+    hidden = {MESH_STATUS, "warning", "digest", "score", "score_examples", "score_from", *shown}
     if summary.get(MESH_STATUS) == "done" and summary.get("warnings"):
         hidden.add("reason")  # it repeats them
     for name, value in summary.items():

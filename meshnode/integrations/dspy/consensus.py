@@ -44,8 +44,8 @@ from meshnode.integrations.dspy_provider import named_run
 from meshnode.mesh import Mesh
 from meshnode.optimization.demos import RoundProgress, Selection
 from meshnode.optimization.demos.estimate import MAX_TEST, source_count
-from meshnode.optimization.demos.round_spec import DEFAULT_K, RUNS, DemoCount
 from meshnode.optimization.demos.select import Demos
+from meshnode.optimization.options import DEFAULT_K, RUNS, DemoCount
 from meshnode.optimization.teaching import Teaching
 from meshnode.programs.app import App
 from meshnode.programs.metric_labels import labels_of

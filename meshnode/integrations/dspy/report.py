@@ -10,12 +10,12 @@ import dspy
 import msgspec
 
 from meshnode.core.logs import get_logger
-from meshnode.core.text.interval_text import describe_difference_interval, format_bounds
 from meshnode.core.text.money import dollars
 from meshnode.integrations.dspy.nearest import WithNearestDemos
 from meshnode.integrations.dspy.structure import named_predictors
 from meshnode.jobs.startup._meshnode_evaluations import report_result
 from meshnode.optimization.demo_kinds import RETRIEVAL_NOTICE
+from meshnode.optimization.pipeline.report import held_out_pairs
 from meshnode.optimization.results import HeldOut
 from meshnode.optimization.tradeoff import TradeOff
 
@@ -86,18 +86,12 @@ class Report:
             else "the budget ran out; raise budget_usd"
         )
         pairs = {"held-out score": f"none; {advice}"}
-        if (found := self.held_out) is not None:
-            interval = None if self.kept_base else format_bounds(found.interval)
-            within = "" if interval is None else f"95 % interval {interval}; "
-            failed = f", {found.failed} failed" if found.failed and not self.kept_base else ""
-            pairs["held-out score"] = f"{self.score:.2f} ({within}{found.examples} test examples{failed})"
-            spread = describe_difference_interval(*found.difference_interval)
-            pairs["improvement"] = (
-                f"none; the best candidate tested worse ({found.score:.2f}), so this is the base"
-                if self.kept_base
-                else f"{found.difference:+.2f} over the base's {found.base_score:.2f} ({spread}); "
-                f"{'established' if found.established else 'not established'}"
-            )
+        found = self.held_out
+        if found is not None and self.kept_base:
+            pairs["held-out score"] = f"{found.base_score:.2f} ({found.examples} test examples)"
+            pairs["improvement"] = f"none; the best candidate tested worse ({found.score:.2f}), so this is the base"
+        elif found is not None:
+            pairs = held_out_pairs(msgspec.structs.asdict(found), best=1)
         if self.is_base and not self.kept_base:
             pairs["result"] = "the base; no candidate beat it"
         if self.target is not None:

@@ -29,11 +29,12 @@ from meshnode.integrations.dspy.search_arguments import candidates_of, mix_of, r
 from meshnode.integrations.dspy.structure import named_predictors
 from meshnode.integrations.dspy.wide_gepa import MeshGEPA
 from meshnode.jobs.sizes import job_sizes
-from meshnode.optimization import held_out
-from meshnode.optimization.data_split import find_inputs
-from meshnode.optimization.division import unseen_part
 from meshnode.optimization.in_process import lone_mesh
 from meshnode.optimization.optimizer import run_optimization
+from meshnode.optimization.options import MAX_TRIALS, PortableOptions
+from meshnode.optimization.pipeline.split import unseen_part
+from meshnode.optimization.pipeline.split_by_inputs import find_inputs
+from meshnode.optimization.pipeline.test import is_worse, measure
 from meshnode.optimization.reflective import width_for_threads
 from meshnode.optimization.request import InProcessRequest, optimization_request
 from meshnode.optimization.results import OptimizationResult, summary
@@ -46,7 +47,6 @@ log = get_logger("meshnode.dspy")
 
 
 TASK_TIMEOUT_S = 86_400.0  # a thread cannot be stopped; the LMs have their own timeouts
-MAX_TRIALS = 20
 
 
 class Optimize(Teleprompter):
@@ -68,13 +68,13 @@ class Optimize(Teleprompter):
         retrieve: also try showing each input its nearest examples. If that wins, the result wraps the module, which is
             its attribute `program`, and its file is read by `meshnode.dspy.load`.
         num_threads: by default DSPy's, or the mesh's slots for a program from `mesh.remote`.
-        seed: of all random choices.
         teacher_settings: the `dspy.context` of the runs that become demos, such as `dict(lm=big)`.
         metric_threshold: the score from which a run becomes a demo; by default, one near the best.
         max_bootstrapped_demos: the most runs in a prompt. It replaces `max_demos`, as the next one does.
         max_labeled_demos: the size to which labeled examples fill the prompt.
         num_candidate_programs: replaces `max_trials`.
-        **unsupported: the other arguments of DSPy's search, which are refused with a remedy.
+        **options: `seed` and `test_share`; see [the reference](../search-options.md). The other arguments of DSPy's
+            search are refused with a remedy.
 
     Raises:
         InvalidInput: an argument is invalid or unsupported, or two of them conflict.
@@ -102,16 +102,16 @@ class Optimize(Teleprompter):
         max_demos: int | Literal["auto"] | None = None,
         retrieve: bool = False,
         num_threads: int | None = None,
-        seed: int = 0,
         teacher_settings: Mapping[str, Any] | None = None,
         metric_threshold: float | None = None,
         max_bootstrapped_demos: int | None = None,
         max_labeled_demos: int | None = None,
         num_candidate_programs: int | None = None,
-        **unsupported: Any,
+        **options: Any,
     ) -> None:
-        refuse_budget("Optimize", unsupported)
-        refuse_others("Optimize", unsupported)
+        self.options = {name: options.pop(name) for name in PortableOptions.__annotations__ if name in options}
+        refuse_budget("Optimize", options)
+        refuse_others("Optimize", options)
         self.teacher_settings = teacher_settings
         self.metric_threshold = metric_threshold
         self._mix = mix_of(max_bootstrapped_demos, max_labeled_demos)
@@ -133,7 +133,7 @@ class Optimize(Teleprompter):
             raise InvalidInput(f"num_threads is {num_threads!r}; give an integer of 1 or more")
         self.metric, self.lms, self.target, self.reflection_lm = metric, lms, target, reflection_lm
         self.budget_usd, self.max_trials, self.max_demos = budget_usd, max_trials, max_demos
-        self.num_threads, self.seed, self.retrieve = num_threads, seed, retrieve
+        self.num_threads, self.retrieve = num_threads, retrieve
 
     def compile(
         self,
@@ -183,8 +183,8 @@ class Optimize(Teleprompter):
             base = next(({MODEL: name} for name, lm in models.items() if lm is own), {})
             given = {"base": base, "models": list(models), "teacher": teaching}
             found = self._search(program, type(student).__name__, given, trainset, valset, testset)
-            is_worse = held_out.is_worse(found.held_out, meets_target=found.meets_target)
-            chosen = found.trials[0 if is_worse else found.best]
+            kept_base = is_worse(found.held_out, meets_target=found.meets_target)
+            chosen = found.trials[0 if kept_base else found.best]
             best = program.build(chosen.candidate.state)
         internals.mark_compiled(best)
         if found.spent is not None and found.spent.unpriced_calls and self.budget_usd is not None:
@@ -196,7 +196,7 @@ class Optimize(Teleprompter):
             warnings.add(loading)
         report = Report(
             held_out=found.held_out,
-            kept_base=is_worse,
+            kept_base=kept_base,
             is_base=chosen.number == 0,
             model=chosen.candidate.state.get(MODEL),
             target=found.target,
@@ -235,7 +235,8 @@ class Optimize(Teleprompter):
             "retrieve": self.retrieve,
             "distributed": False,
             "task_timeout_s": TASK_TIMEOUT_S,
-            **{one: getattr(self, one) for one in ("target", "budget_usd", "max_trials", "max_demos", "seed")},
+            **{one: getattr(self, one) for one in ("target", "budget_usd", "max_trials", "max_demos")},
+            **self.options,
         }
         if self.reflection_lm is not None:
             options |= {
@@ -280,12 +281,13 @@ class GEPA(MeshGEPA):
             with closing(ScriptProgram(best, self.metric_fn, threads)) as tuned:
                 tuned.rows(examples, "testset")  # they get the same numbers
                 after = _wait_for(_rows_of(tuned, test))
-        found = held_out.measure(test, before, after, inputs.group)
-        if is_worse := held_out.is_worse(found):
+        found = measure(test, before, after, inputs.group)
+        kept_base = is_worse(found)
+        if kept_base:
             details, best = getattr(best, "detailed_results", None), student.deepcopy()
             if details is not None:
                 best.detailed_results = details
-        return attach(best, Report(held_out=found, kept_base=is_worse, is_base=is_worse), student)
+        return attach(best, Report(held_out=found, kept_base=kept_base, is_base=kept_base), student)
 
 
 async def _rows_of(program: ScriptProgram, examples: Sequence[Any]) -> dict[int, Row]:

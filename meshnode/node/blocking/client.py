@@ -42,8 +42,8 @@ from meshnode.node.blocking.join_progress import report_join_progress
 from meshnode.node.core.live_topics import BlockingLiveTopics
 from meshnode.node.core.telemetry import BlockingTelemetry
 from meshnode.node.features.job_client import is_in_job
-from meshnode.optimization.options import OptimizeOptions
 from meshnode.optimization.promotion import BlockingPrograms
+from meshnode.optimization.request import OptimizeOptions
 from meshnode.programs.app import check_app, load_app
 from meshnode.programs.import_guard import refuse_while_loading
 from meshnode.runs import StoredRun

@@ -2,33 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import Any, Unpack
+from typing import Unpack
 
-from consensus.selection.choice import Weights
 from meshnode.core.runtime.loop_thread import Runner, call_now
 from meshnode.evaluation.dataset import Examples
 from meshnode.integrations.dspy_provider import named_run
 from meshnode.optimization.demos.progress import RoundProgress
 from meshnode.optimization.demos.request import SelectOptions
 from meshnode.optimization.demos.result import Selection
-from meshnode.optimization.demos.round_spec import DemoCount
 from meshnode.optimization.demos.select import Demos
 from meshnode.programs.tasks.run_context import current_run, run_context
-
-
-class SelectArguments(SelectOptions, total=False):
-    """All keyword arguments of `Demos.select`."""
-
-    k: DemoCount
-    metric: str
-    weights: Weights | None
-    deadline_s: float | None
-    threshold: float | None
-    state: Any
-    labelled: int
-    runs: int
-    on_progress: Callable[[RoundProgress], None] | None
 
 
 class BlockingDemos:
@@ -38,13 +21,13 @@ class BlockingDemos:
         self._run = run
         self._demos = demos
 
-    def select(self, program: str, train: Examples, **options: Unpack[SelectArguments]) -> Selection:
+    def select(self, program: str, train: Examples, **options: Unpack[SelectOptions]) -> Selection:
         """Choose demos for a program, like `Demos.select`. `on_progress` is called on the node's thread.
 
         Args:
             program: the name of a program that accepts a state.
             train: examples, or the path of a data file.
-            **options: the other arguments of `Demos.select`, such as `k` and `metric`, and the `SelectOptions`.
+            **options: such as `k` and `metric`; see `SelectOptions`.
 
         Raises:
             RemoteError: every run of the program failed.

@@ -21,7 +21,6 @@ _WORK = frozenset(
         _ROLE,
         TASK,
         "mesh.models.ask",
-        "mesh.demos.select",
         "mesh.ecosystem.restart",
         "mesh.reload",
         "mesh.app.take",

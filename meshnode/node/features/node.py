@@ -45,9 +45,8 @@ from meshnode.node.features.payer import Payer
 from meshnode.node.features.run_defaults import task_timeout, with_defaults
 from meshnode.optimization.history import KIND as OPTIMIZATION
 from meshnode.optimization.optimizer import run_optimization
-from meshnode.optimization.options import OptimizeOptions
 from meshnode.optimization.promotion import Programs
-from meshnode.optimization.request import optimization_request
+from meshnode.optimization.request import OptimizeOptions, optimization_request
 from meshnode.programs.app import check_app
 from meshnode.programs.script_state import expire_builds, snapshots
 from meshnode.programs.tasks.run_code import RunCode
@@ -357,9 +356,11 @@ class Node(CoreNode):
         self, program: str, given: Mapping[str, Any]
     ) -> AsyncIterator[tuple[Mesh, Mapping[str, Any]]]:
         options = await self._completed(program, {**given, "runs": given.get("store")})
-        del options["runs"]  # a selection's argument of that name is a number
+        del options["runs"]
+        if "runs" in given:  # a selection's option of that name is a number
+            options["runs"] = given["runs"]
         with run_context(job=JobSelections(self.mesh, self.app) if self._payer.job else None):
-            async with self._run_scope("select", program, given["metric"], "auto") as mesh:
+            async with self._run_scope("select", program, given.get("metric", "exact"), "auto") as mesh:
                 yield mesh, options
 
     @asynccontextmanager

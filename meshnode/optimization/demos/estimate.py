@@ -7,12 +7,12 @@ from typing import NamedTuple
 from consensus.machines.rounds import MAX_VALIDATORS
 from meshnode.evaluation.racing import FIRST_BATCH
 from meshnode.optimization import ladder
-from meshnode.optimization.demos.round_spec import DEFAULT_K, MAX_SCORED, RUNS, DemoCount, Tolerance
-from meshnode.optimization.held_out import MIN_TEST
+from meshnode.optimization.demos.round_spec import MAX_SCORED
+from meshnode.optimization.options import DEFAULT_K, RUNS, TEST_SHARE, DemoCount, Tolerance
+from meshnode.optimization.pipeline.test import MIN_TEST, held_out_count
 from meshnode.optimization.teaching import Teaching
 
 DEFAULT_LIARS = 1
-TEST_SHARE = 0.25
 MAX_TEST = 256
 SOURCES_PER_DEMO, MIN_SOURCES, MAX_SOURCES = 4, 24, 96
 SETUP_RUNS = 2  # on each node: one checks that the program works there, and one detects DSPy
@@ -42,12 +42,6 @@ NO_SPLITS = Splits()
 def usual_demos(k: DemoCount) -> int:
     """Return the number of demos by which a run is priced, and a teacher is sized."""
     return k if isinstance(k, int) else DEFAULT_K
-
-
-def held_out_count(examples: int, share: float = TEST_SHARE) -> int:
-    """Return the most examples that are set aside for the test."""
-    count = min(MAX_TEST, int(share * examples))
-    return count if count >= MIN_TEST else 0
 
 
 def source_count(examples: int, k: int) -> int:

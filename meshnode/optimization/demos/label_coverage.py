@@ -9,7 +9,7 @@ from typing import Any
 from consensus.selection.choice import MAX_CHOSEN
 from meshnode.optimization import ladder
 from meshnode.optimization.demo_labels import DemoLabels, Tag, some_of, values_of
-from meshnode.optimization.demos.round_spec import DemoCount
+from meshnode.optimization.options import DemoCount
 from meshnode.programs.adapters import Predictor
 
 MIN_PER_LABEL = 2  # examples, on average; rarer values are more likely free answers than labels

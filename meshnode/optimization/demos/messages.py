@@ -6,11 +6,10 @@ from typing import Any, ClassVar
 
 import msgspec
 
-from consensus.selection.choice import Weights
 from meshnode.mesh import ChannelName, Request
 from meshnode.optimization.demos.progress import RoundProgress
-from meshnode.optimization.demos.result import Selection, TriedSize
-from meshnode.optimization.demos.round_spec import DEFAULT_K, RUNS, DemoCount, RoundSpec
+from meshnode.optimization.demos.result import TriedSize
+from meshnode.optimization.demos.round_spec import RoundSpec
 from meshnode.programs.tasks.result import TaskError
 
 
@@ -89,46 +88,6 @@ class CancelSelection(Request[bool], array_like=True, frozen=True):
     reply: ClassVar[Any] = bool
 
     run: str
-
-
-class SelectionUpdate(msgspec.Struct, frozen=True):
-    """One item of a selection stream: progress, a warning, or the final result.
-
-    advised_budget_usd: with `run`, the fields of the `BudgetUsedUp` that follows, which an error on the wire lacks.
-    """
-
-    progress: RoundProgress | None = None
-    chosen: Selection | None = None
-    run: str | None = None
-    warning: str = ""
-    advised_budget_usd: float | None = None
-
-
-class SelectDemos(Request[SelectionUpdate], array_like=True, frozen=True):
-    """A request to run `Demos.select` on the receiving node. train: a packed list of examples.
-
-    The response streams progress updates and ends with the selection. deadline_s: None for no deadline.
-    options: see `RemoteSelectOptions`.
-    warnings: the caller's own, about its input. Unless this is None, new ones are streamed as they arise.
-    data: packed `InlineData`, if any.
-    """
-
-    command: ClassVar[str] = "mesh.demos.select"
-    reply: ClassVar[Any] = SelectionUpdate
-
-    program: str
-    train: bytes
-    k: DemoCount = DEFAULT_K
-    metric: str = "exact"
-    deadline_s: float | None = None
-    threshold: float | None = 0.5
-    weights: Weights | None = None
-    state: bytes = b""
-    labelled: int = 16
-    runs: int = RUNS
-    options: dict[str, Any] = msgspec.field(default_factory=dict)
-    warnings: list[str] | None = None
-    data: bytes = b""
 
 
 class GetRecentRounds(Request[list[RoundProgress]], array_like=True, frozen=True):

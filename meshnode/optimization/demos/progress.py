@@ -13,10 +13,12 @@ from collections.abc import Callable
 from typing import ClassVar, Literal, TypeAlias
 
 import msgspec
+from msgspec.structs import replace
 
 from consensus.machines.rounds import RoundState
 from consensus.selection.agreement import read, result_of
 from consensus.selection.scores import SCALE
+from meshnode.core.text.counts import counted
 from meshnode.mesh import ChannelName, Event
 
 RoundPhase: TypeAlias = Literal["invited", "candidates", "commitments", "reveals", "vote", "decided", "local", "ended"]
@@ -132,3 +134,43 @@ def describe(progress: RoundProgress) -> str:
 def plain(progress: RoundProgress) -> dict[str, object]:
     """Convert progress to a dict for JSON."""
     return {field: getattr(progress, field) for field in progress.__struct_fields__}
+
+
+class SelectionProgress:
+    """Passes the progress of one selection to its caller. round_id: that of its first round."""
+
+    def __init__(
+        self,
+        board: RoundProgressBoard,
+        program: str,
+        round_id: str,
+        on_progress: Callable[[RoundProgress], None] | None,
+    ) -> None:
+        self.round_id = round_id
+        self._board = board
+        self._program = program
+        self._on_progress = on_progress or (lambda _progress: None)
+        self._last: RoundProgress | None = None
+
+    def report(self, progress: RoundProgress) -> None:
+        """Pass on the progress of a round, if it has changed."""
+        if progress != self._last:
+            self._last = progress
+            if progress.phase in ("invited", "local", "decided"):  # the validators publish the others
+                self._board.report(progress)
+            self._on_progress(progress)
+
+    def note(self, waiting: str) -> None:
+        """Add the reason why program runs outside a round wait."""
+        last = self._last or RoundProgress(round_id=self.round_id, program=self._program, phase="invited")
+        self._on_progress(_with_note(last, waiting))
+
+    def note_test(self, examples: int) -> None:
+        """Say that the test has started."""
+        if self._last and self._last.phase in ("decided", "local"):
+            self._last = _with_note(self._last, f"testing on {counted(examples, 'held-out example')}")
+            self._on_progress(self._last)
+
+
+def _with_note(progress: RoundProgress, note: str) -> RoundProgress:
+    return replace(progress, reason="; ".join(filter(None, (progress.reason, note))))

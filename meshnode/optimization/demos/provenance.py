@@ -10,14 +10,8 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 from consensus.selection.candidates import fields_of, wrapped
-from meshnode.core.text.json_text import to_common_json
+from meshnode.optimization.demo_fields import demo_json
 from meshnode.programs.dspy_state import AUGMENTED
-from meshnode.programs.nearest_demos import fields_or_text
-
-
-def demo_json(fields: Mapping[str, Any]) -> bytes:
-    """Encode fields as JSON, by name. Nested objects keep their order, because prompts show it."""
-    return to_common_json({str(name): fields[name] for name in sorted(fields, key=str)}, fields_or_text)
 
 
 def encode_demo(fields: Mapping[str, Any]) -> bytes:

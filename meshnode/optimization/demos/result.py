@@ -73,6 +73,8 @@ class Selection(msgspec.Struct, frozen=True, kw_only=True):
         base: the state to which the demos were added.
         inputs: the fields that the program takes.
         sizes: each number of demos that was tried, the largest first.
+        examples: the size of the scoring set.
+        train: that of the source of demos.
     """
 
     demos: list[dict[str, Any]]
@@ -98,6 +100,8 @@ class Selection(msgspec.Struct, frozen=True, kw_only=True):
     warnings: list[str] = []
     has_base: bool = False
     kept_base: bool = False
+    examples: int = 0
+    train: int = 0
 
     @property
     def state(self) -> dict[str, Any]:

@@ -1,4 +1,4 @@
-"""Gives the user's teacher and test set their parts of a selection's budget. `sizing` fits the search to the rest."""
+"""Gives the user's teacher and test set their parts of a selection's budget. `fit` fits the search to the rest."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ from meshnode.optimization.demos.program_runner import finishes
 from meshnode.optimization.demos.round_data import RoundData
 from meshnode.optimization.demos.round_evaluations import RoundEvaluations
 from meshnode.optimization.demos.round_spec import RoundSpec
-from meshnode.optimization.held_out import MIN_TEST
-from meshnode.optimization.sampling import JobBudget
+from meshnode.optimization.pipeline.fit import JobBudget
+from meshnode.optimization.pipeline.test import MIN_TEST
 from meshnode.optimization.teacher_check import check_teacher
 from meshnode.optimization.teaching import FEWER_RUNS, Teaching
 

@@ -10,15 +10,15 @@ from meshnode.errors import BudgetUsedUp
 from meshnode.evaluation.batched import BatchedEvaluation
 from meshnode.evaluation.results import Spent
 from meshnode.optimization.demo_kinds import affords_larger
+from meshnode.optimization.pipeline.fit import JOB_SHARE, UNLIMITED, JobBudget, Sample
 from meshnode.optimization.reserve import Reserve
-from meshnode.optimization.sampling import JOB_SHARE, UNLIMITED, JobBudget, Sample
 from meshnode.optimization.search.context import SearchContext
 from meshnode.optimization.search.trials import BASE, Trials
 from meshnode.programs.tasks.run_context import current_run
 
 
 class SearchBudget:
-    """The budget of one search. It allows all examples until `sizing` limits them.
+    """The budget of one search. It allows all examples until `fit` limits them.
 
     order: the indexes of the examples that score a trial, in the order in which they run. test: the held-out examples.
     used_up: the error with which a budget has cut the search or its test short, if any.

@@ -29,8 +29,9 @@ from meshnode.evaluation.request import EvaluationRequest
 from meshnode.evaluation.results import EvaluationResult, plain, row_with_its_run
 from meshnode.evaluation.stored_row import to_row, to_stored_row
 from meshnode.gateway.http.request_body import decode_body, read_body
-from meshnode.optimization.demos.request import inline_data
+from meshnode.optimization.declaration import require_inline
 from meshnode.optimization.history import KIND as OPTIMIZATION
+from meshnode.optimization.options import OptimizationOptions, SelectionOptions
 from meshnode.optimization.request import with_max_trials
 from meshnode.optimization.results import OptimizationResult
 from meshnode.programs.metric_labels import Labels
@@ -101,15 +102,11 @@ async def _upload(node: ServedNode, body: LineBody) -> RunHandle:
     if (selection := options.pop("select", None)) is not None:
         if search is not None or selection.keys() & {"program", "train", "state", "self"}:
             raise InvalidInput("select: give program and state beside it, and leave out optimize")
-        selection |= inline_data(selection)
+        require_inline(SelectionOptions, selection)
         return await node.detached.select_demos(program, read_examples(body), **selection | options)
     if search is None:
         return await node.detached.evaluate(program, read_examples(body), **options)
-    try:  # strings would be read as paths on this node
-        msgspec.convert([search.get("train"), search.get("test")], list[list[dict[str, Any]] | None])
-        msgspec.convert(search.get("base"), dict[str, Any] | None)
-    except msgspec.ValidationError:
-        raise InvalidInput("optimize: give train and test as lists of objects, and base as an object") from None
+    require_inline(OptimizationOptions, search)
     if misplaced := search.keys() & {"program", "examples", "state", "self"}:
         raise InvalidInput(f"optimize has no option {min(misplaced)!r}; leave it out")
     return await node.detached.optimize(program, read_examples(body), **with_max_trials(search | options))

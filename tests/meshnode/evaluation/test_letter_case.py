@@ -5,11 +5,9 @@ from __future__ import annotations
 import pytest
 
 from meshnode.core.serialization import pack, unpack
-from meshnode.errors import InvalidInput
 from meshnode.evaluation.metrics import exact
 from meshnode.evaluation.metrics.fields import as_fields
 from meshnode.evaluation.metrics.precheck import metric_mismatch
-from meshnode.optimization.data_split import find_inputs
 from meshnode.programs.tasks.inputs import case_tolerant
 
 ROW = {"Question": "abc", "Answer": "ABC"}
@@ -26,11 +24,6 @@ def test_an_exact_name_wins_and_an_ambiguous_one_is_missing() -> None:
     assert case_tolerant(ROW | {"question": "exact"})["question"] == "exact"
     with pytest.raises(KeyError, match="question"):
         case_tolerant(ROW | {"QUESTION": "other"})["question"]
-
-
-def test_an_optimization_reports_them_before_it_starts() -> None:
-    with pytest.raises(InvalidInput, match="--map question=Question,hint=Hint,answer=Answer"):
-        find_inputs([ROW | {"Hint": "a"}], ["question", "hint"], {}, outputs=["answer"])
 
 
 def test_get_finds_a_column_in_another_case():

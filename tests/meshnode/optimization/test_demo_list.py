@@ -7,10 +7,10 @@ from typing import Literal
 
 import pytest
 
-from meshnode.optimization.data_split import Inputs, take_test
 from meshnode.optimization.demo_fields import DemoFields, find_fields
 from meshnode.optimization.demo_labels import DemoLabels
 from meshnode.optimization.demo_list import demo_list
+from meshnode.optimization.pipeline.split_by_inputs import Inputs, take_test
 from meshnode.optimization.teacher_demos import is_perfect
 from tests.meshnode.optimization.data_shapes import WORDS, ticket, tidy
 

@@ -8,7 +8,7 @@ import pytest
 from meshnode.cli.optimize.report import report
 from meshnode.errors import InvalidInput
 from meshnode.optimization import registry
-from meshnode.optimization.held_out import split_off
+from meshnode.optimization.pipeline.split_earlier import _split_off
 from meshnode.optimization.search_space import Candidate
 from meshnode.storage import open_runs
 from tests.meshnode.optimization.chance import Chance
@@ -120,6 +120,6 @@ def test_unusable_test_set_is_rejected(options, message):
 
 def test_copies_of_an_example_stay_on_one_side():
     pool = [{"n": n % 30, "m": 1} for n in range(90)]
-    rest, test = split_off(pool, 22, [{"m": 1, "n": n} for n in range(20)], 0)
+    rest, test = _split_off(pool, 22, [{"m": 1, "n": n} for n in range(20)], 0)
     assert (len(rest), len(test)) == (69, 21)
     assert {one["n"] for one in test} <= set(range(20, 30)) - {one["n"] for one in rest}

@@ -5,7 +5,7 @@ import re
 import pytest
 
 import meshnode
-from meshnode.optimization import division
+from meshnode.optimization.pipeline import split
 from tests.meshnode.integrations.dspy.model import Model
 from tests.meshnode.optimization.topics import answer, rows
 
@@ -58,7 +58,7 @@ def test_an_optimization_scores_a_sample_and_keeps_it_when_resumed(running, tmp_
 
 
 def test_without_a_budget_only_a_given_scoring_set_is_used_whole(running, monkeypatch):
-    monkeypatch.setattr(division, "MAX_SCORED", 10)
+    monkeypatch.setattr(split, "MAX_SCORED", 10)
     options = {"max_trials": 1, "test_share": 0, "keep": False}
     assert running[0].optimize("paid", DATA[:40], **options).examples == 10
     assert running[0].optimize("paid", DATA[:20], train=DATA[20:40], **options).examples == 20

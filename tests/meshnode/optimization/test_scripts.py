@@ -7,7 +7,7 @@ import pytest
 import meshnode
 from meshnode.core.text.words import word_set
 from meshnode.node.core import listeners
-from meshnode.optimization.near_copies import near_copies
+from meshnode.optimization.pipeline.split_near_copies import near_copies
 from meshnode.optimization.run_version import version_of_nodes
 from meshnode.optimization.search_space import SEARCH_VERSION
 from meshnode.programs.nearest_demos import NearestIndex, Retrieval, retrieval_in

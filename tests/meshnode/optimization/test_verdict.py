@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 import meshnode
-from meshnode.optimization.held_out import is_worse
+from meshnode.optimization.pipeline.test import is_worse
 from meshnode.optimization.results import HeldOut
 from meshnode.optimization.search_space import Candidate, Trial
 from meshnode.optimization.verdict import Evidence, Measured, RaceAgain, RunTest, Verdict, verdict

@@ -183,7 +183,7 @@ async def test_a_single_node_selects_locally(nodes: Nodes) -> None:
         await one.demos.select("color", [huge] * 4, k=2)
     with pytest.raises(meshnode.InvalidInput, match="empty"):
         await one.demos.select("color", [], k=2)
-    with pytest.raises(meshnode.InvalidInput, match="k must be"):
+    with pytest.raises(meshnode.InvalidInput, match="k is 0; give an integer from 1"):
         await one.demos.select("color", examples(3), k=0)
 
 

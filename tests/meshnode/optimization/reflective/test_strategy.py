@@ -130,7 +130,7 @@ def test_a_failing_reflection_model_ends_the_run_until_it_works(optimize, model,
         ({"options": {"width": 0}}, InvalidInput, "width is 0"),
         ({"program": "stateless"}, InvalidInput, "takes no state"),
         ({"options": {"reflection_model": 1}}, InvalidInput, "a model's name"),
-        ({"train": []}, InvalidInput, "training examples"),
+        ({"train": []}, InvalidInput, "training set is empty"),
         ({"base": {"instructions": [1]}}, InvalidInput, "must be a string"),
     ],
 )

@@ -1,4 +1,4 @@
-"""Sets test examples aside, and measures the result of a search on them.
+"""The fifth step of every search: measures its result against the base, on the test examples.
 
 The best of many scores on one scoring set is too high on average. Examples that played no part in the choice give an
 unbiased score. Copies of an example never end up on both sides.
@@ -6,8 +6,7 @@ unbiased score. Copies of an example never end up on both sides.
 
 from __future__ import annotations
 
-import random
-from collections import defaultdict
+import asyncio
 from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from typing import Any, TypeAlias
 
@@ -15,50 +14,66 @@ import msgspec
 
 from meshnode.core.serialization import pack
 from meshnode.core.text.counts import counted
+from meshnode.evaluation.batched import BatchedEvaluation
 from meshnode.evaluation.comparison import compare
 from meshnode.evaluation.dataset import digest_of
 from meshnode.evaluation.failures import is_infrastructure_failure
 from meshnode.evaluation.intervals import MeanInterval
+from meshnode.evaluation.outage_handler import GoodExamples
 from meshnode.evaluation.racing import failure_score, shuffled
 from meshnode.evaluation.results import Row
+from meshnode.optimization.concurrency import run_all
+from meshnode.optimization.demo_groups import Example
 from meshnode.optimization.results import HeldOut
 from meshnode.storage.runs import Scored
 
-Example: TypeAlias = Mapping[str, Any]
 Key: TypeAlias = Callable[[Example], Hashable]
 
 MIN_TEST, MAX_TEST = 10, 1000  # examples to set aside; fewer show nothing, and more add little
 
 
-def split_off(
-    pool: Sequence[Example], count: int, used: Iterable[Example], seed: int
-) -> tuple[list[Example], list[Example]]:
-    """Split the pool into (the rest, up to `count` test examples that are not among `used`); version 2."""
-    copies: defaultdict[bytes, list[int]] = defaultdict(list)
-    for index, example in enumerate(pool):
-        copies[_identity(example)].append(index)
-    for example in used:
-        copies.pop(_identity(example), None)
-    chosen: set[int] = set()
-    for group in random.Random(f"test {seed}").sample(list(copies.values()), len(copies)):
-        if len(chosen) + len(group) <= min(count, MAX_TEST):
-            chosen.update(group)
-    if len(chosen) < MIN_TEST:
-        return list(pool), []
-    rest = [one for index, one in enumerate(pool) if index not in chosen]
-    return rest, _shuffled([pool[index] for index in sorted(chosen)])
+def held_out_count(examples: int, share: float) -> int:
+    """Return the most examples that are set aside for the test."""
+    count = min(MAX_TEST, int(share * examples))
+    return count if count >= MIN_TEST else 0
 
 
 def unseen(test: Iterable[Example], used: Iterable[Example], key: Key | None = None) -> list[Example]:
     """Return the test examples that are not among `used`, in the order to run them. key: identifies an example."""
-    key = key or _identity
+    key = key or identity_of
     known = set(map(key, used))
-    return _shuffled([example for example in test if key(example) not in known])
+    left = [example for example in test if key(example) not in known]
+    return [left[index] for index in shuffled(len(left), 0)]  # the first ones are a fair sample if the budget ends
 
 
-def _shuffled(test: Sequence[Example]) -> list[Example]:
-    """Reorder test examples, so that the first ones are a fair sample if the budget ends."""
-    return [test[index] for index in shuffled(len(test), 0)]
+async def run_test(
+    base: BatchedEvaluation,
+    best: BatchedEvaluation,
+    indexes: Sequence[int],
+    *,
+    parallel: int | None = None,
+    awaited: GoodExamples | None = None,
+) -> None:
+    """Run both on these examples. They may be one. Raises as `evaluate` does, but keeps the rows that are paid for.
+
+    awaited: their shared successes. The base starts after one, which shows that its own failures are no outage.
+    """
+    may_start = asyncio.Event()
+    best.on_change.append(lambda: may_start.set() if awaited else None)
+
+    async def run_best() -> None:
+        try:
+            await best.run(indexes, lane=1)
+        finally:
+            may_start.set()
+
+    async def run_base() -> None:
+        if awaited is not None:
+            await may_start.wait()
+        if awaited is None or awaited or best.rows.keys() >= set(indexes):
+            await base.run(indexes, lane=0)
+
+    await run_all([run_best] if base is best else [run_best, run_base], parallel)
 
 
 def measure(
@@ -70,7 +85,7 @@ def measure(
     count as one piece of evidence.
     """
     paired = {
-        index: str((key or _identity)(test[index])).encode()
+        index: str((key or identity_of)(test[index])).encode()
         for index in sorted(base.keys() & best.keys())
         if not any(is_infrastructure_failure(rows[index].error) for rows in (base, best))
     }
@@ -127,5 +142,6 @@ def why_worse(result: Mapping[str, Any]) -> str | None:
     return f"on {examples} it scored {found.score:.2f}, and the base {found.base_score:.2f}"
 
 
-def _identity(example: Example) -> bytes:
+def identity_of(example: Example) -> bytes:
+    """Return the digest of a whole example."""
     return digest_of(pack({name: example[name] for name in sorted(example, key=str)}))

@@ -19,9 +19,9 @@ from meshnode.optimization.request import make_strategy
 from meshnode.optimization.search.budget import SearchBudget
 from meshnode.optimization.search.context import SearchContext
 from meshnode.optimization.search.failure_checks import require_model_effect, require_success
+from meshnode.optimization.search.fit import fit_examples, fit_teacher
 from meshnode.optimization.search.races import Races
 from meshnode.optimization.search.recorder import TrialRecorder
-from meshnode.optimization.search.sizing import fit_examples, fit_teacher
 from meshnode.optimization.search.trials import BASE, Trials
 from meshnode.optimization.search_space import Candidate, Trial
 from meshnode.optimization.signal_check import SignalCheck

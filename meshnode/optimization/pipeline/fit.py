@@ -1,4 +1,4 @@
-"""Sizes the scoring of a search to its dollar budget, so that more examples never leave it without a result.
+"""The third step of every search: sizes it to its dollar budget, so that more examples never leave it without a result.
 
 A few uncached runs show what the program costs with demos. The size is then stored with the run, because the trials of
 a resumed run must see the same examples whatever its new budget is. A job stores it too, for its replays.
@@ -15,7 +15,7 @@ import msgspec
 from meshnode.evaluation.batched import BatchedEvaluation
 from meshnode.evaluation.racing import MIN_BATCH
 from meshnode.evaluation.run_writer import OpenRun
-from meshnode.optimization.held_out import MIN_TEST
+from meshnode.optimization.pipeline.test import MIN_TEST
 from meshnode.programs.tasks.run_context import current_run
 
 AFFORDABLE = "affordable_runs"  # the stored metric

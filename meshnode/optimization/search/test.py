@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from functools import partial
 
+from meshnode.errors import AppError
 from meshnode.evaluation.batched import BatchedEvaluation
-from meshnode.evaluation.race_runner import RaceRunner
-from meshnode.evaluation.racing import Race, drop_trailing, failure_score, score_all
-from meshnode.optimization import held_out
+from meshnode.evaluation.racing import Race, drop_trailing, failure_score
+from meshnode.optimization.pipeline.test import measure, run_test, scores_for_target
 from meshnode.optimization.score_scale import real_scores, with_failure_score
 from meshnode.optimization.search.budget import SearchBudget
 from meshnode.optimization.search.context import SearchContext
@@ -74,14 +74,10 @@ class FinalEvaluation:
             state = self._trials.done[one].candidate.state
             self._tested[one] = await self._runner.open(TEST_TRIALS + one, state, test)
         pair = {one: self._tested[one] for one in (BASE, number)}
-        race = Race(pair, len(test), score_all)
-        runner = RaceRunner(race, pair, range(len(test)), self._runner.slots, parallel=self._context.request.parallel)
         has_ended = False
         try:
-            async with aclosing(runner.steps()) as steps:
-                async for _ in steps:
-                    if runner.unbuilt:
-                        break
+            with suppress(AppError):  # a program that cannot be built has no rows
+                await run_test(pair[BASE], pair[number], range(len(test)), parallel=self._context.request.parallel)
             has_ended = True
         finally:
             for one, evaluation in pair.items():
@@ -93,8 +89,8 @@ class FinalEvaluation:
         inputs = self._context.prepared.inputs
         key = None if inputs is None else inputs.group
         return Measured(
-            held_out.scores_for_target(evaluation.rows.values(), self._context.space.target or 0.0),
-            held_out.measure(test, self._tested[BASE].rows, evaluation.rows, key),
+            scores_for_target(evaluation.rows.values(), self._context.space.target or 0.0),
+            measure(test, self._tested[BASE].rows, evaluation.rows, key),
             is_complete=has_ended or len(evaluation.rows) == len(test),
         )
 

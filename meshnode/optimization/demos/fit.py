@@ -1,4 +1,4 @@
-"""Shrinks a selection to what its dollar budget covers; see `meshnode.optimization.sampling`."""
+"""Shrinks a selection to what its dollar budget covers; see `optimization.pipeline.fit`."""
 
 from __future__ import annotations
 
@@ -23,28 +23,27 @@ from meshnode.evaluation.scheduler.eligible_nodes import can_run
 from meshnode.mesh import Mesh
 from meshnode.models.limits.run_budget import account_of_run
 from meshnode.optimization import ladder
+from meshnode.optimization.demo_fields import demo_json
 from meshnode.optimization.demos.estimate import (
     BUDGET_SHARE,
     MIN_SAMPLE,
     fewest_runs,
     fit_to_budget,
-    held_out_count,
     ladder_cost,
     liars_for,
     most_sources,
     teacher_cost,
     usual_demos,
 )
-from meshnode.optimization.demos.given_data import DividedData
 from meshnode.optimization.demos.program_runner import finishes
-from meshnode.optimization.demos.provenance import demo_json
 from meshnode.optimization.demos.request import SelectionRequest
 from meshnode.optimization.demos.round_data import needs_teacher
 from meshnode.optimization.demos.round_evaluations import RoundEvaluations
-from meshnode.optimization.demos.round_spec import RoundSpec, Tolerance
+from meshnode.optimization.demos.round_examples import Dealt
+from meshnode.optimization.demos.round_spec import RoundSpec
 from meshnode.optimization.demos.side_costs import SideCosts, teacher_price
-from meshnode.optimization.held_out import MIN_TEST
-from meshnode.optimization.sampling import (
+from meshnode.optimization.options import Tolerance
+from meshnode.optimization.pipeline.fit import (
     AFFORDABLE,
     PRICED_EXAMPLES,
     JobBudget,
@@ -53,6 +52,7 @@ from meshnode.optimization.sampling import (
     store_figure,
     stored_figure,
 )
+from meshnode.optimization.pipeline.test import MIN_TEST, held_out_count
 from meshnode.optimization.state_precheck import predictors_of, shows_demos
 from meshnode.programs.tasks.run_context import current_run
 
@@ -81,24 +81,25 @@ async def fitted(
     spec: RoundSpec,
     request: SelectionRequest,
     tolerate: Tolerance,
-    data: DividedData,
+    data: Dealt,
+    test: int,
     run: OpenRun | None,
     until: float,
     on_waiting: Callable[[str], None],
 ) -> Sized:
     """Return the specification with as many examples and runs as are affordable. until: ends the pricing.
 
-    on_waiting: receives the reason why the pricing waits.
+    test: the number of test examples. on_waiting: receives the reason why the pricing waits.
     Raises BudgetUsedUp if even the smallest selection is not. A job only warns, since its script could not pause.
     """
     k = usual_demos(request.k)
     teaching = spec.teaching
     teacher_usd = await teacher_price(mesh, spec, request.max_demos, run, until)
-    given_test = 0 if request.test is None else len(data.test)
+    given_test = 0 if request.test is None else test
     share = 0.0 if given_test else request.test_share
     if spec.examples + given_test <= MIN_SAMPLE and not teacher_usd:
-        return Sized(spec, len(data.test))
-    train = data.train or data.scored
+        return Sized(spec, test)
+    train = data.sources or data.scored
     drawn = [train[index] for index in shuffled(len(train), spec.seed)]
     resumed = None if run is None else run.resumed_from
     job = JobBudget(spec.program, spec.examples, spec.seed, spec.runs, request.k, request.test_share)
@@ -148,7 +149,7 @@ async def fitted(
     side = SideCosts(
         teaching=teaching,
         teacher_usd=teacher_usd,
-        sources=most_sources(spec.examples, request.k, len(data.train)),
+        sources=most_sources(spec.examples, request.k, len(data.sources)),
         k=k,
         test=given_test,
         pair_cost=1 + (max(1, max_demos / k) if spec.is_auto else 1),
@@ -156,7 +157,7 @@ async def fitted(
     price_usd = await stored_figure(run, RUN_USD) or 0.0
     if (affordable := await stored_figure(run, AFFORDABLE)) is None:
         if await budget() is None:
-            return Sized(spec, len(data.test))
+            return Sized(spec, test)
         # The program's own model may be free, and the teacher must then still keep to the budget.
         price_usd = await price() or NEGLIGIBLE * teacher_usd
         affordable = runs_within(await budget(), price_usd)
@@ -183,7 +184,7 @@ async def fitted(
     return Sized(shortened, tested, is_shortened=shortened != spec)
 
 
-def _with_sample(spec: RoundSpec, data: DividedData, used: int, test_share: float) -> RoundSpec:
+def _with_sample(spec: RoundSpec, data: Dealt, used: int, test_share: float) -> RoundSpec:
     """Return the specification of a search that uses so many examples, including those of its test."""
     if used >= spec.examples:
         return spec

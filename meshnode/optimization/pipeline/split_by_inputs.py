@@ -10,20 +10,19 @@ import hashlib
 import random
 import re
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import msgspec
 
 from meshnode.core.serialization import pack
-from meshnode.core.text.suggestions import other_case
 from meshnode.core.text.words import SPLITTER, Splitter
-from meshnode.errors import InvalidInput
 from meshnode.evaluation.labels import is_label_name
 from meshnode.evaluation.racing import shuffled
+from meshnode.optimization.demo_groups import Example
 from meshnode.optimization.demo_labels import DemoLabels
-from meshnode.optimization.held_out import MAX_TEST, MIN_TEST, Example
-from meshnode.optimization.near_copies import near_copies
+from meshnode.optimization.pipeline.split_near_copies import near_copies
+from meshnode.optimization.pipeline.test import MAX_TEST, MIN_TEST
 from meshnode.programs.nearest_demos import is_retrieval
 
 _BOOKKEEPING = re.compile(
@@ -62,29 +61,13 @@ class Inputs(NamedTuple):
         return self._replace(originals=near_copies(values, splitter))
 
 
-def _check_letter_case(taken: Sequence[str], outputs: Sequence[str], fields: Sequence[str]) -> None:
-    """Raise InvalidInput for inputs in another letter case: a run would match them, but a demo would lack them."""
-    renames = {}
-    for name in (*taken, *outputs):
-        column = other_case(name, {*fields} - {*taken})
-        if name not in fields and column is not None:
-            renames[name] = column
-    if not renames.keys().isdisjoint(taken):
-        mapping = ",".join(f"{name}={column}" for name, column in renames.items())
-        raise InvalidInput(f"columns differ from the program's fields in letter case; rename them: --map {mapping}")
-
-
-def find_inputs(
-    examples: Sequence[Example], taken: Iterable[str] | None, base: Any, outputs: Sequence[str] = ()
-) -> Inputs:
+def find_inputs(examples: Sequence[Example], taken: Iterable[str] | None, base: Any) -> Inputs:
     """Identify examples by the fields that the program takes. base: any structure that holds its demos.
 
     taken: None if unknown, as for a plain function. Then all fields count that are not named like a label or an id.
-    outputs: those of its predictors, for the advice on columns in another letter case.
     """
     fields = sorted({name for example in examples for name in example if isinstance(name, str)})
     taken = list(taken or ())
-    _check_letter_case(taken, outputs, fields)
     unlabeled = [name for name in fields if not is_label_name(name)]
     guessed = [name for name in unlabeled if not _BOOKKEEPING.fullmatch(name)]
     inputs = Inputs(sorted({*fields} & {*taken}) or guessed or unlabeled or fields)
@@ -112,12 +95,17 @@ def take_test(
     return _partition(pool, chosen if len(chosen) >= MIN_TEST else set())
 
 
-def take_demos(pool: Sequence[Example], inputs: Inputs, count: int, seed: int) -> tuple[list[Example], list[Example]]:
-    """Split the pool into (the scoring set, about `count` examples for demos)."""
+def take_demos(
+    pool: Sequence[Example], inputs: Inputs, count: int, seed: int, can_show: Callable[[Example], bool] | None = None
+) -> tuple[list[Example], list[Example]]:
+    """Split the pool into (the scoring set, about `count` examples for demos). can_show: which ones to prefer."""
     groups, chosen = list(_groups(pool, inputs).values()), set[int]()
     if len(groups) == 1:
         groups = [[index] for index in range(len(pool))]
-    for group in random.Random(seed).sample(groups, len(groups))[:-1]:
+    groups = random.Random(seed).sample(groups, len(groups))
+    if can_show is not None:
+        groups.sort(key=lambda group: not can_show(pool[group[0]]))
+    for group in groups[:-1]:
         if len(chosen) >= count:
             break
         chosen.update(group)

@@ -1,4 +1,4 @@
-"""Limits a search to its dollar budget before the first trial. `optimization.sampling` has the arithmetic."""
+"""Limits a search to its dollar budget before the first trial. `optimization.pipeline.fit` has the arithmetic."""
 
 from __future__ import annotations
 
@@ -7,9 +7,7 @@ from typing import NamedTuple
 
 from meshnode.core.run_warnings import warn
 from meshnode.evaluation.racing import Rule, score_all
-from meshnode.optimization.reflective.strategy import Gepa
-from meshnode.optimization.request import OptimizationRequest
-from meshnode.optimization.sampling import (
+from meshnode.optimization.pipeline.fit import (
     AFFORDABLE,
     FULL_PASSES,
     JOB_SHARE,
@@ -26,6 +24,8 @@ from meshnode.optimization.sampling import (
     store_figure,
     stored_figure,
 )
+from meshnode.optimization.reflective.strategy import Gepa
+from meshnode.optimization.request import OptimizationRequest
 from meshnode.optimization.search.budget import SearchBudget
 from meshnode.optimization.search.context import SearchContext
 from meshnode.optimization.search_space import Space, State

@@ -14,19 +14,19 @@ from msgspec.structs import replace
 
 from meshnode.core.run_warnings import warn_of_outcome
 from meshnode.core.text.counts import counted
+from meshnode.errors import BudgetUsedUp
 from meshnode.evaluation.batched import BatchedEvaluation
 from meshnode.evaluation.run_writer import OpenRun
 from meshnode.evaluation.scheduler.node_tracker import Distributed
 from meshnode.mesh import Mesh
-from meshnode.optimization import held_out
-from meshnode.optimization.concurrency import run_all
-from meshnode.optimization.data_split import Inputs
+from meshnode.optimization.demo_groups import Example
 from meshnode.optimization.demos.estimate import MAX_COMPARED
 from meshnode.optimization.demos.result import Selection
 from meshnode.optimization.demos.round_data import RoundData
 from meshnode.optimization.demos.round_evaluations import RoundEvaluations
 from meshnode.optimization.demos.round_spec import RoundSpec
-from meshnode.optimization.held_out import Example
+from meshnode.optimization.pipeline.split_by_inputs import Inputs
+from meshnode.optimization.pipeline.test import is_worse, measure, run_test, why_worse
 from meshnode.optimization.results import HeldOut
 from meshnode.optimization.verdict import is_in_doubt
 
@@ -47,6 +47,7 @@ class BaseComparison:
         self._mesh = mesh
         self._spec = spec
         self._inputs = inputs
+        self._used_up: BudgetUsedUp | None = None
         self._evaluations = RoundEvaluations(mesh, spec, distributed)
         self._evaluations.on_waiting = on_waiting
         if not chosen.has_base:  # a run of an earlier release compares with no demos
@@ -57,19 +58,21 @@ class BaseComparison:
         base, best = self._open(test, run)
         found = await self._compare(base, best, tested)
         self.chosen = replace(self.chosen, held_out=found)
-        if not self.chosen.has_base:
-            if why := held_out.why_worse({"held_out": found}):
-                warn_of_outcome(f"the program is worse with these demos: {why}")
-            return
-        kind = "held-out example"
-        if is_in_doubt(found):
-            kind = "held-out and scoring example" if tested else "scoring example"
-            examples = [*test, *await asyncio.to_thread(self._scoring_examples, k)]
-            all_base, all_best = self._open(examples, None)
-            all_base.rows |= base.rows
-            all_best.rows |= best.rows
-            found = await self._compare(all_base, all_best, range(len(test), len(examples)))
-        self._judge(found, kind)
+        if self.chosen.has_base:
+            kind = "held-out example"
+            if is_in_doubt(found) and self._used_up is None:
+                kind = "held-out and scoring example" if tested else "scoring example"
+                examples = [*test, *await asyncio.to_thread(self._scoring_examples, k)]
+                all_base, all_best = self._open(examples, None)
+                all_base.rows |= base.rows
+                all_best.rows |= best.rows
+                found = await self._compare(all_base, all_best, range(len(test), len(examples)))
+            if found is not None or self._used_up is None:
+                self._judge(found, kind)
+        elif why := why_worse({"held_out": found}):
+            warn_of_outcome(f"the program is worse with these demos: {why}")
+        if self._used_up is not None:
+            raise self._used_up
 
     def _judge(self, found: HeldOut | None, kind: str) -> None:
         if found is None:
@@ -78,7 +81,7 @@ class BaseComparison:
         scores = (
             f"on {counted(found.examples, kind)} they scored {found.score:.2f}, and the base {found.base_score:.2f}"
         )
-        if held_out.is_worse(found):
+        if is_worse(found):
             self.chosen = replace(self.chosen, kept_base=True)
             warn_of_outcome(f"the base is kept, because the selected demos are worse: {scores}")
         elif found.difference < 0:
@@ -106,24 +109,12 @@ class BaseComparison:
     async def _compare(
         self, base: BatchedEvaluation, best: BatchedEvaluation, indexes: Sequence[int]
     ) -> HeldOut | None:
-        """Run both. The base starts after a success of `best`, which shows that its own failures are no outage."""
-        good = self._evaluations.settings.good_examples
-        may_start = asyncio.Event()
-        best.on_change.append(lambda: may_start.set() if good else None)
-
-        async def run_best() -> None:
-            try:
-                await best.load()
-                await best.run(indexes)
-            finally:
-                may_start.set()
-
-        async def run_base() -> None:
-            await may_start.wait()
-            if good or best.rows.keys() >= set(indexes):
-                await base.load()
-                await base.run(indexes)
-
+        """Run both. If the budget ends, the finished pairs count."""
         if indexes:
-            await run_all([run_best] if base is best else [run_best, run_base])
-        return held_out.measure(best.examples, base.rows, best.rows, self._inputs.group)
+            await best.load()
+            await base.load()
+            try:
+                await run_test(base, best, indexes, awaited=self._evaluations.settings.good_examples)
+            except BudgetUsedUp as error:
+                self._used_up = error
+        return measure(best.examples, base.rows, best.rows, self._inputs.group)
