@@ -6,12 +6,14 @@ import asyncio
 import math
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass
+from functools import lru_cache
 from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
 from meshnode.core.serialization import pack
-from meshnode.errors import AppError, MeshError
+from meshnode.errors import AppError, InvalidInput, MeshError
 from meshnode.evaluation.failures import (
     budget_error_of,
     category_of_error,
@@ -20,6 +22,7 @@ from meshnode.evaluation.failures import (
     outage_error,
     summarize,
 )
+from meshnode.evaluation.metrics import NO_OUTPUT
 from meshnode.evaluation.outages import PROBES, Accept, GiveUp, OutageDetector, Pause, Probe, Stage, Start
 from meshnode.evaluation.pending import PendingExample
 from meshnode.evaluation.results import Row
@@ -30,6 +33,7 @@ from meshnode.programs.tasks.result import TaskError
 from meshnode.recovery import Category, Reason
 
 PROBE = -1  # a probe's index in the plan
+FIRST_ROWS = 8  # a run ends if the predictions of these all lack the field of a built-in metric
 
 
 class GoodExample(NamedTuple):
@@ -47,6 +51,20 @@ class GoodExamples(deque[GoodExample]):
 
     def __init__(self) -> None:
         super().__init__(maxlen=PROBES)
+
+
+@dataclass
+class _FirstRows:
+    """The outcomes of a run until a row has a score."""
+
+    without_output: int = 0
+    has_scored: bool = False
+
+
+@lru_cache(maxsize=256)
+def _first_rows_of(_run_id: str) -> _FirstRows:
+    """Return the outcomes that a run's evaluations share: a search or a race has one for each batch."""
+    return _FirstRows()
 
 
 class OutageHandler:
@@ -70,6 +88,7 @@ class OutageHandler:
         max_wait_s: float | None,
         is_scored: bool,
         only_scores: bool,
+        run_id: str,
     ) -> None:
         self.detector = OutageDetector(gives_up=good is None and not only_scores, max_wait_s=max_wait_s)
         self._plan = plan
@@ -85,6 +104,7 @@ class OutageHandler:
         self._only_scores = only_scores
         self._probed: list[GoodExample] = []  # a snapshot, so that repeated probes use the same example
         self._unprobed_metrics: set[str] = set()  # further metrics that fail on good examples too
+        self._first_rows = _first_rows_of(run_id) if run_id else _FirstRows()
         self._clock = asyncio.get_running_loop().time
         self.hopeless: MeshError | None = None
 
@@ -95,6 +115,7 @@ class OutageHandler:
 
     def note_success(self, pending: PendingExample, row: Row) -> None:
         """Remember an example for probes. One that succeeds amid failures may not need what is down."""
+        self._first_rows.has_scored |= self._is_scored
         if not self._good or (self._holds and not self.detector.holds_failures):
             original = None if pending.options is None else pending.options.original
             self._good.append(GoodExample(pending.example, pending.packed, pending.state, row.prediction, original))
@@ -118,6 +139,7 @@ class OutageHandler:
             pending.discard_prediction()  # it may be what the metric rejects, and the program may have been fixed
             self.detector.repeat(row.index)
             return False
+        self._count_missing_output(row.index, error)
         may_hold = self.must_pass(error) or self._may_hold(error)
         must_pass = self.must_pass(error) and fallback is None
         if must_pass and self.has_waited_for(error, pending):
@@ -126,6 +148,17 @@ class OutageHandler:
             return True
         pending.hold(row)
         return False
+
+    def _count_missing_output(self, index: int, error: TaskError) -> None:
+        first = self._first_rows
+        is_first = index < FIRST_ROWS or self.detector.is_paused  # later rows may overtake them by failing quickly
+        may_score = first.has_scored or self._good or (self._is_trial and self._options.model)  # another model may
+        if is_first and error.message.startswith(NO_OUTPUT) and not (may_score or self._only_scores):
+            first.without_output += 1
+            if first.without_output == FIRST_ROWS:
+                first.without_output = 0  # it may be resumed with a corrected program
+                problem = f"the run was stopped, because in its first {FIRST_ROWS} rows {error.message}"
+                self.hopeless = InvalidInput(problem, reason=Reason.NO_SIGNAL)
 
     def with_caught_error(self, row: Row) -> Row:
         """Fail a row whose program or metric has hidden the failure of a model request.

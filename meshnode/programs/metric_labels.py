@@ -34,6 +34,17 @@ class LabelReport(msgspec.Struct):
     validation_errors: dict[str, str] = {}
 
 
+class Inspection(msgspec.Struct):
+    """A worker's reply to `evaluation.label_check`. None stands for what it does not know.
+
+    app_metrics: the names of the app's metrics. outputs: the fields that the program's predictions may have.
+    """
+
+    label_report: LabelReport | None = None
+    app_metrics: list[str] | None = None
+    outputs: list[str] | None = None
+
+
 def with_labels(metric: Callable[..., Any], labels: Labels | None) -> Callable[..., Any]:
     """Return a metric that has the option. The given one is unchanged, because it may also be used without it."""
     if labels is None:

@@ -19,7 +19,7 @@ from meshnode.errors import InvalidInput, MeshError
 from meshnode.programs import script_state
 from meshnode.programs.app import App
 from meshnode.programs.isolation.random_generators import copied_generators, has_drawn
-from meshnode.programs.metric_labels import LabelReport, Labels, labels_error, labels_of
+from meshnode.programs.metric_labels import Inspection, LabelReport, Labels, labels_error, labels_of
 from meshnode.programs.tasks.inputs import case_tolerant
 from meshnode.programs.tasks.observation import (
     AS_DEMOS,
@@ -68,14 +68,14 @@ def _inspect(app: App, programs: Programs, task: Task, inputs: Mapping[str, Any]
     if LABEL_REPORT in inputs:
         served = programs.build(task.program, task.state).function
         if not hasattr(served, "label_problems"):
-            return {}
+            return {"app_metrics": list(app.metrics)}
         options = _label_options(app.metrics, task)
         report = LabelReport(options, served.outputs_without_text_form(), served.has_typed_outputs())
         for packed in inputs[LABEL_REPORT]:
             difference, validation_errors = served.label_problems(*unpack(packed))
             report.difference = report.difference or difference
             report.validation_errors = validation_errors | report.validation_errors
-        return {LABEL_REPORT: msgspec.to_builtins(report)}
+        return dict(msgspec.to_builtins(Inspection(report, list(app.metrics), served.find_outputs())))
     return programs.describe(task.program, task.state, "with_reflection_prompt" in inputs, inputs.get("metrics", ()))
 
 

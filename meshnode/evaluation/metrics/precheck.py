@@ -1,4 +1,4 @@
-"""Checks a dataset's first examples before a run, to see whether a built-in metric suits their answers."""
+"""Describes why a built-in metric does not suit a dataset's first examples, or a program's outputs."""
 
 from __future__ import annotations
 
@@ -17,6 +17,8 @@ SAMPLE_SIZE = 100
 #: Other common names for the answer column.
 _ANSWERS = ("gold", "label", "target", "output", "expected", "expected_output", "reference", "completion", "response")
 _TRANSLATED_ANSWERS = ("antwort", "réponse", "reponse", "respuesta", "risposta", "答え", "回答", "正解", "答案")
+#: The fields that DSPy may add to those of a module's signature.
+_ADDED_OUTPUTS = ("history", "trajectory", "termination_reason", "final_reasoning", "logprobs")
 _MANY_WORDS = 15
 
 
@@ -26,11 +28,9 @@ def metric_mismatch(metric: str, examples: Iterable[Mapping[str, Any]]) -> str |
     Only meaningful for built-in metrics.
     """
     seen = list(islice(examples, SAMPLE_SIZE))
-    if not seen:
-        return None
     answers = [one[name] for one in seen if (name := spelling_in("answer", one))]
     if not answers:
-        return f"the examples have no 'answer', which {metric} compares; {_suggest_column(metric, seen[0])}"
+        return None  # see `missing_label`
     if isinstance(answers[0], Mapping):
         inner = next((str(name) for name in answers[0] if name in ("text", "value", "answer")), "text")
         return f"an 'answer' is an object, which never equals a string; select a field: --map answer=answer.{inner}"
@@ -66,20 +66,39 @@ def type_mismatch(example: Mapping[str, Any], prediction: Mapping[str, Any]) -> 
     return None
 
 
-def _suggest_column(metric: str, example: Mapping[str, Any]) -> str:
+def missing_output(metric: str, field: str, outputs: Sequence[str] | None) -> str:
+    """Return an error with advice if a program's outputs are known and lack a metric's field, otherwise ""."""
+    if not outputs or spelling_in(field, [*outputs, *_ADDED_OUTPUTS]):
+        return ""
+    last = outputs[-1]
+    return (
+        f"the program has no output {field!r}, which {metric} compares; it has {', '.join(outputs)}; name one, as in "
+        f"--metric {_with_field(metric, last)}, and if its labels are in another column, add --map {last}=COLUMN"
+    )
+
+
+def missing_label(metric: str, field: str, example: Mapping[str, Any]) -> str:
+    """Return the error, with advice, for examples like this one, none of which has a metric's field."""
+    problem = f"the examples have no {field!r}, which {metric} compares"
     there = {str(name).strip().casefold(): str(name) for name in example}
     column = next(
         (there[name] for name in ("answer", "answers", *_ANSWERS, *_TRANSLATED_ANSWERS) if name in there), None
     )
     if column is None:
         return (
-            f"the columns are {', '.join(map(str, example)) or 'nothing'}; choose one: --map answer=COLUMN "
-            f"if the program's output is 'answer', or --metric {metric}@COLUMN if it has the column's name"
+            f"{problem}; the columns are {', '.join(map(str, example)) or 'nothing'}; choose one: --map {field}=COLUMN "
+            f"if the program's output is {field!r}, or --metric {_with_field(metric, 'COLUMN')} if it has the column's "
+            "name"
         )
-    advice = f"is it {column!r}? --map answer={column}"
+    advice = f"{problem}; is it {column!r}? --map {field}={column}"
     if isinstance(example[column], Mapping) and "text" in example[column]:
         return f"{advice}.text"
-    return f"{advice}, or --metric {metric}@{column} if the program's output has that name"
+    return f"{advice}, or --metric {_with_field(metric, column)} if the program's output has that name"
+
+
+def _with_field(metric: str, field: str) -> str:
+    kind, colon, model = metric.partition(":")
+    return f"{kind.partition('@')[0]}@{field}{colon}{model}"
 
 
 def _suggest_metric(metric: str, references: Sequence[Any]) -> str | None:

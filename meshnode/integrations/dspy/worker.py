@@ -163,6 +163,15 @@ class ServedProgram:
         """Return the fields of an example that the program takes."""
         return list(self._types.takes)
 
+    def find_outputs(self) -> list[str] | None:
+        """Return the outputs of one of DSPy's own modules, or None if only a prediction can show them."""
+        module = self._module
+        while type(module) in (dspy.BestOfN, dspy.Refine):
+            module = module.module
+        if type(module) in (dspy.ChainOfThought, dspy.MultiChainComparison):
+            module = module.predict
+        return list(module.signature.output_fields) if type(module) in (dspy.Predict, dspy.ReAct, dspy.RLM) else None
+
     def find_demos(self) -> list[Any]:
         """Return the demos that the program was built with, as JSON values."""
         return [plain(dict(demo)) for one in named_predictors(self._module).values() for demo in one.demos]

@@ -37,13 +37,10 @@ def test_examples_are_counted_and_a_metric_mismatch_warns(tmp_path: Path, capsys
     found = precheck_files([str(tmp_path / "*.*")], ["question=prompt", "answer=gold"], "exact")
     assert (found.total, found.warning) == (3, None)
     assert [example["answer"] for example in found.examples] == ["A", "B", "C"]
-    unfit = precheck_files([str(tmp_path / "a.csv")], [], "exact")
+    unfit = precheck_files([str(tmp_path / "a.csv")], ["answer=gold"], "number")
     with unfit.in_use():
         assert capsys.readouterr().err == "", "without a terminal the warning comes last"
-    assert (
-        "is it 'gold'? --map answer=gold, or --metric exact@gold if the program's output has that name "
-        "(unless the app has a metric 'exact' of its own)"
-    ) in capsys.readouterr().err
+    assert "use exact or f1 (unless the app has a metric 'number' of its own)" in capsys.readouterr().err
     assert precheck_files([str(tmp_path / "a.csv")], [], "the app's own").warning is None
 
 

@@ -85,6 +85,14 @@ async def test_every_kind_of_run_refuses_before_its_first_call(nodes, app, tmp_p
     assert (result.score, result.examples) == (100, 72)
 
 
+async def test_a_detached_run_refuses_examples_without_labels(nodes, app):
+    node = await nodes.start("a", app=app, workers=1)
+    rows = [{"question": str(at), "gold": "7"} for at in range(40)]
+    for start in (node.detached.evaluate, node.detached.optimize, node.detached.select_demos):
+        with pytest.raises(InvalidInput, match="the examples have no 'answer'"):
+            await start("echo", iter(rows), metric="exact")
+
+
 async def test_an_apps_own_metric_of_that_name_is_not_checked(nodes, app):
     app.metric("number")(lambda example, prediction: True)
     node = await nodes.start("a", app=app)

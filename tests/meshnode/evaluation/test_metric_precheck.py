@@ -6,7 +6,8 @@ from typing import Any
 
 import pytest
 
-from meshnode.evaluation.metrics.precheck import metric_mismatch, type_mismatch
+from meshnode.evaluation.metrics import compared_field
+from meshnode.evaluation.metrics.precheck import metric_mismatch, missing_label, type_mismatch
 
 
 @pytest.mark.parametrize(
@@ -19,6 +20,19 @@ from meshnode.evaluation.metrics.precheck import metric_mismatch, type_mismatch
         ("exact", {"a": 1, "b": 2}, "the columns are a, b; choose one: --map answer=COLUMN"),
         ("f1", {"review": "a", "mood": "b"}, "--metric f1@COLUMN"),
         ("exact", {"review": "a", "label": "b"}, "--metric exact@label"),
+        ("semantic@gist:small", {"label": "b"}, "--map gist=label, or --metric semantic@label:small"),
+    ],
+)
+def test_a_missing_label_is_reported_with_a_suggestion(metric: str, example: dict[str, Any], told: str) -> None:
+    found = missing_label(metric, compared_field(metric) or "answer", example)
+    for part in told.split(".*"):
+        assert part.strip() in found
+    assert metric_mismatch(metric, [example]) is None, "the run is refused instead"
+
+
+@pytest.mark.parametrize(
+    ("metric", "example", "told"),
+    [
         ("exact", {"answer": {"text": "b"}}, "--map answer=answer.text"),
         ("exact", {"answer": ""}, "all answers are empty"),
         ("exact", {"answer": "2 + 2 = 4 #### 4"}, "use number"),
