@@ -138,7 +138,7 @@ class BootstrappedProgram:
         else:
             hide_example(self._module, own, as_saved)
         with self._context():
-            prediction = run_example(self._types, self._module, typed)
+            prediction = run_example(self._types, self._module, typed, uses_demos=True)
             trace = list(dspy.settings.trace)
             score = self._score(example, prediction, trace)
         steps = [(name, as_saved(given), as_saved(made)) for name, given, made in steps_of(self._module, trace)]

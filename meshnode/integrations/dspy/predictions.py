@@ -19,6 +19,7 @@ from meshnode.integrations.dspy.codec import Classes, decode, encode_for_metric,
 from meshnode.integrations.dspy.label_types import types_of
 from meshnode.integrations.dspy.originals import classes_known_to, has_objects
 from meshnode.integrations.dspy.program_types import ProgramTypes, TypedExample, predicted_fields, typed_fields
+from meshnode.integrations.dspy.structure import named_predictors, unlisted_warnings
 from meshnode.integrations.dspy.typed_values import classes_in
 from meshnode.programs.tasks.observation import current_options
 from meshnode.programs.tasks.result import MetricValues, TypedPrediction
@@ -91,9 +92,14 @@ class _Rebuilt(TypedPrediction):
         return self._values
 
 
-def run_example(types: ProgramTypes, module: Any, example: TypedExample) -> DspyPrediction:
-    """Run a copy of a program."""
-    value = without_views(example.run(module))
+def run_example(types: ProgramTypes, module: Any, example: TypedExample, *, uses_demos: bool) -> DspyPrediction:
+    """Run a copy of a program. uses_demos: it has a state's demos or makes some, so warn of predictors without any."""
+    listed = named_predictors(module).values() if uses_demos else ()
+    try:
+        value = without_views(example.run(module))
+    finally:
+        if uses_demos:
+            warn(*unlisted_warnings(module, listed, dspy.settings.trace))
     if isinstance(value, dspy.Example):
         for name, field in fields_of(value).items():
             value[name] = without_views(field)

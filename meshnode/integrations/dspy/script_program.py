@@ -38,7 +38,7 @@ from meshnode.integrations.dspy.label_types import choices_of, floats_of
 from meshnode.integrations.dspy.nearest import WithNearestDemos
 from meshnode.integrations.dspy.recording import MetricsUsageTracker
 from meshnode.integrations.dspy.search_arguments import ScriptTeacher
-from meshnode.integrations.dspy.structure import named_predictors
+from meshnode.integrations.dspy.structure import named_predictors, unlisted_warnings
 from meshnode.integrations.dspy.wide_gepa import propose_whole
 from meshnode.integrations.dspy_patches import hooks, table
 from meshnode.integrations.dspy_patches.metering import refuse_uncovered, require_metering, why_unpriced
@@ -258,10 +258,13 @@ class ScriptProgram:
                 module, settings = self._running_copy(shown, options.model, options.cache)
             if isinstance(module, WithNearestDemos):
                 module = module.for_call(**example.inputs())
+            listed = named_predictors(module).values() if state.get("demos") or BOOTSTRAP in state else None
             with dspy.context(**{**settings, "trace": trace, OBSERVER_SETTING: observer}):
                 prediction = module(**example.inputs())
             reply = replace(reply, prediction=pack({TRACE: key}), account=Account(tally.take()))  # without a judge
             reply = replace(reply, observed=Observed((fact("models", options.model, {}),), cached=observer.cached > 0))
+            if listed is not None:
+                reply = replace(reply, warnings=tuple(unlisted_warnings(module, listed, trace)))
             run = self._runs[key] = {"example": example, "prediction": prediction, "score": 0.0}
             run["steps"] = steps_of(module, trace)
             run["trace"] = trace if options.traced else []  # it holds the copy of the module

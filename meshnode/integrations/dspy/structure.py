@@ -10,7 +10,8 @@ import contextlib
 import hashlib
 import inspect
 import re
-from collections.abc import Iterator
+import sys
+from collections.abc import Iterable, Iterator
 from typing import Any
 
 import dspy
@@ -60,6 +61,53 @@ def _parts(module: Any) -> Iterator[tuple[str, Any]]:
 def named_predictors(module: Any) -> dict[str, Any]:
     """Every predictor by the name DSPy gives it."""
     return {name: part for name, part in named_modules(module).items() if isinstance(part, dspy.Predict)}
+
+
+def unlisted_warnings(module: Any, listed: Iterable[Any], trace: Iterable[Any]) -> list[str]:
+    """Return a warning for each predictor in a run's trace that cannot get demos.
+
+    listed: the module's `named_predictors` before the run, which may add some.
+    """
+    known = {id(one): one for one in listed}
+    others = {id(one): one for one, _, _ in trace if id(one) not in known and isinstance(one, dspy.Predict)}
+    if not others:
+        return []
+    namespace = getattr(sys.modules.get(type(module).__module__), "__dict__", {})
+    shared = [(name, one) for name, one in list(namespace.items()) if isinstance(one, dspy.Module)]
+    paths = dict(_predictor_paths([*_attributes(module, ""), *shared], {id(module)}))
+    paths |= dict.fromkeys(known.values(), "")
+    # A copy keeps the `stage` and the demos of its original. `dspy.BestOfN` and `dspy.Refine` call copies.
+    by_stage = {one.stage: path for one, path in paths.items()}
+    names = [
+        paths.get(one, by_stage.get(one.stage, repr(one.signature.signature)))
+        for one in others.values()
+        if not one.signature.__module__.startswith("dspy.predict")  # the feedback step of `dspy.Refine`
+    ]
+    return [
+        f"the predictor {name} runs without the state's demos, because DSPy's `named_predictors` does not list it; "
+        "create it in `__init__`, as an attribute or directly in a list or dict that is one"
+        for name in dict.fromkeys(filter(None, names))
+    ]
+
+
+def _predictor_paths(parts: Iterable[tuple[str, Any]], seen: set[int]) -> Iterator[tuple[Any, str]]:
+    """Yield the predictors at any depth, each with its path, or with "" if it is part of a compiled module."""
+    for path, value in parts:
+        if not isinstance(value, dspy.Module | dict | list | tuple) or id(value) in seen:
+            continue
+        seen.add(id(value))
+        if isinstance(value, dspy.Predict):
+            found: Iterable[tuple[Any, str]] = [(value, path)]
+        elif isinstance(value, dspy.Module):
+            found = _predictor_paths(_attributes(value, f"{path}."), seen)
+        else:
+            items = value.items() if isinstance(value, dict) else enumerate(value)
+            found = _predictor_paths(((f"{path}[{key!r}]", one) for key, one in items), seen)
+        yield from ((one, "" if getattr(value, "_compiled", False) else name) for one, name in found)
+
+
+def _attributes(module: Any, prefix: str) -> list[tuple[str, Any]]:
+    return [(prefix + name, value) for name, value in vars(module).items() if name not in _SKIPPED]
 
 
 def submodules(module: Any) -> list[Any]:

@@ -104,6 +104,7 @@ class ServedProgram:
         self._check = check
         self._state_warnings: tuple[str, ...] = ()  # repeated by every task, because a built state serves many runs
         self._nearest: NearestIndex | None = None
+        self._has_state_demos = False
         self._take(Built(module, package=package))
 
     def _take(self, built: Built) -> None:
@@ -133,6 +134,8 @@ class ServedProgram:
         with RunWarnings().as_current() as warnings:
             served._take(self._built.variant(change, dspy.Module))
         served._state_warnings = tuple(warnings)
+        has_saved_demos = b'"demos"' in data and any(one.demos for one in served._module.predictors())
+        served._has_state_demos = bool(retrieval or shown or has_saved_demos)
         if wanted is None:
             return served
         whole = demos.BootstrappedProgram(served._module, wanted, self._metrics, served._types, served._minimal_context)
@@ -254,7 +257,7 @@ class ServedProgram:
         with self._minimal_context():
             module = self._fresh() if self._nearest is None else with_nearest(self._fresh(), self._nearest, given)
             try:
-                return run_example(self._types, module, example)
+                return run_example(self._types, module, example, uses_demos=self._has_state_demos)
             finally:
                 _report_steps(module)
 
