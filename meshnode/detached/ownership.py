@@ -24,7 +24,7 @@ from meshnode.core.logs import get_logger
 from meshnode.core.text.redaction import hide_in_text
 from meshnode.detached.budget import has_budget
 from meshnode.detached.children import pause_job
-from meshnode.detached.copy_writer import CopyWriter
+from meshnode.detached.copy_writer import FENCE_S, CopyWriter
 from meshnode.detached.local_store import LocalStore
 from meshnode.detached.messages import (
     AbortUpload,
@@ -61,6 +61,7 @@ log = get_logger("meshnode.detached")
 
 TICK_S = 0.5
 TAKEOVER_S = 5.0  # how long an owner may be silent
+CONFIRM_S = 1.0  # between an owner's checks that it has not been replaced
 WITNESSES = 3  # nodes that try to reach a silent owner before it is replaced
 REJOIN_S = 30.0  # how long a node that has just started may take to find a job's owner
 RETRY_S = 5.0  # between a node's attempts at a run that it could not continue
@@ -380,6 +381,8 @@ class RunOwnership:
                 engine = asyncio.create_task(self._execute(record, writer, owned.progress))
             helpers = (writer.maintain(owned.progress), stored.watch(), owned.wind_down.cancel_when_finished(engine))
             tasks += [engine, *map(asyncio.create_task, helpers)]
+            if not writer.kind.waits_for_leader:  # a job confirms its ownership before each request instead
+                tasks.append(asyncio.create_task(self._stop_when_cut_off(record.run_id, owned)))
             await asyncio.wait([engine])
             if engine.cancelled():
                 return "queued", ""
@@ -403,6 +406,20 @@ class RunOwnership:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
         return "done", (owned.progress.details or {}).get("caveats", "")
+
+    async def _stop_when_cut_off(self, run_id: str, owned: _Owned) -> None:
+        """Stop a run once neither a leader nor its copies confirm this owner, since it may spend without writing."""
+        with suppress(MeshError, TimeoutError):
+            while True:
+                await asyncio.sleep(CONFIRM_S)
+                owned.writer.check()
+                try:
+                    await self._mesh.state.barrier("linearizable", TAKEOVER_S)  # the record then shows a takeover
+                except MeshError:
+                    async with asyncio.timeout(FENCE_S):
+                        await owned.writer.write(Delta())  # a successor would have fenced a copy
+        log.warning("stopping a run that another node may have taken over", run=run_id)
+        owned.stop(0.0)
 
     async def _pause_at_budget(self, run_id: str, owned: _Owned, error: BudgetUsedUp) -> str:
         """Note which budgets have stopped a run, pause the jobs that they stop too, and return the run's reason."""

@@ -39,7 +39,7 @@ def test_every_row_counts_once(seed: int) -> None:
 
 
 def test_a_partial_copy_is_deleted_after_a_failed_move() -> None:
-    simulate(69)
+    simulate(56)
 
 
 @pytest.mark.parametrize("mutant", MUTANTS.values(), ids=list(MUTANTS))
@@ -127,3 +127,57 @@ def test_a_healthy_owner_keeps_its_run_whatever_happens_to_another_node(seed: in
     world = World(seed, "job" if seed % 2 else "evaluation")
     world.row_s = 60
     run(world.loop, scenario())
+
+
+def spend_without_writing(world: World, monkeypatch: pytest.MonkeyPatch) -> dict[int, float]:
+    """Make runs spend as a selection's search does. Return the time of the last request, by epoch."""
+    spent_at = {}
+
+    async def execute(_node, record, _writer, _progress):
+        while True:
+            spent_at[record.epoch] = world.loop.time()
+            await asyncio.sleep(0.5)
+
+    monkeypatch.setattr(Node, "execute", execute)
+    return spent_at
+
+
+@pytest.mark.parametrize("stores", ["abc", "aaa"])
+def test_a_cut_off_owner_stops_spending(stores: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def scenario() -> None:
+        await world.start()
+        await asyncio.sleep(3)
+        world.spawn(world.fault("isolate", world.record.owner, 60))
+        await asyncio.sleep(50)
+        assert world.record.epoch == 2
+        assert spent_at[1] < spent_at[2] - 30
+
+    world = three_nodes(stores)
+    spent_at = spend_without_writing(world, monkeypatch)
+    run(world.loop, scenario())
+
+
+@pytest.mark.parametrize(("lost", "epoch"), [("c", 1), ("b", 2)])
+def test_without_a_leader_an_owner_continues_only_with_its_mirror(
+    lost: str, epoch: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def scenario() -> None:
+        await world.start()
+        await asyncio.sleep(3)
+        world.spawn(world.fault("server", lost, 60))
+        await asyncio.sleep(50)
+        assert (world.loop.time() - spent_at[1] < 30) == (epoch == 1)
+        await asyncio.sleep(50)
+        assert max(spent_at) == epoch
+        assert world.loop.time() - spent_at[epoch] < 1
+
+    world = three_nodes("abc")
+    spent_at = spend_without_writing(world, monkeypatch)
+    run(world.loop, scenario())
+
+
+def three_nodes(stores: str) -> World:
+    world = World(0)
+    disks = {name: Disk(name) for name in stores}
+    world.disks = {name: disks[store] for name, store in zip("abc", stores, strict=True)}
+    return world
