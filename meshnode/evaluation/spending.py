@@ -5,6 +5,9 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import Callable
+from typing import Any
+
+from msgspec.structs import replace
 
 from channels.rng import chance
 from consensus.machines.ledger import NANO
@@ -50,6 +53,19 @@ async def spent_by_run(mesh: Mesh, only: str = "", *, prefix: str = "", is_exact
         )
         for one in sums
     }
+
+
+def updated_totals(mesh: Mesh, stored: Spent, cost_usd: float | None, recorded: Spent | None) -> dict[str, Any]:
+    """Return a stored result's "spent" and, if it has one, "cost_usd", with the records that have arrived since.
+
+    The stored figures stand if records were lost. A node that has gone since the run ended is not marked as lacking.
+    """
+    spent = stored if recorded is None or recorded.calls < stored.calls else recorded
+    if spent is recorded:
+        members = mesh.members()
+        back = {one.name for one in members} - {one.name for one in members if one.state not in ("alive", "left")}
+        spent = replace(spent, lacks=tuple(name for name in stored.lacks if name not in back))
+    return {"spent": spent} | ({} if cost_usd is None else {"cost_usd": max(cost_usd, spent.usd)})
 
 
 async def _exact_spend(mesh: Mesh, query: spend_records.GetSpend) -> list[spend_records.SpendTotal]:

@@ -16,6 +16,8 @@ from meshnode.core.fan_out import request_all
 from meshnode.core.server_audit import audit_on_server
 from meshnode.detached.status import catch_up
 from meshnode.errors import InvalidInput, MeshError, Unreachable
+from meshnode.evaluation.results import Spent
+from meshnode.evaluation.spending import spent_by_run, updated_totals
 from meshnode.mesh import Request
 from meshnode.runs.titles import shown_program
 from meshnode.server.node_protocol import ServedNode
@@ -70,6 +72,11 @@ class MeshRuns:
 
     async def newest(self, params: Mapping[str, str], only: Collection[str] | None = None) -> list[dict[str, Any]]:
         """List the newest runs of all responsive nodes, or of this one and `only`. A run with copies appears once."""
+        runs = await self._newest(params, only)
+        await self._update_totals([run for run in runs if (run.get("spent") or {}).get("lacks")])
+        return runs
+
+    async def _newest(self, params: Mapping[str, str], only: Collection[str] | None = None) -> list[dict[str, Any]]:
         records, me = await self._records(), self._mesh.me.node_id
         lists = {me: await self._query_local("list", params), **await self._query_peers("list", params, LIST_S, only)}
         names = {member.node_id: member.name for member in self._mesh.members()}
@@ -100,7 +107,7 @@ class MeshRuns:
     async def _find(self, run: str, user: str) -> str:
         """Like `find`, among one user's runs, or among all if `user` is empty."""
         params = {"limit": "5" if run == LAST else "200", "match": run, "user": user}
-        listed = [one for one in await self.newest(params) if user in ("", user_in(one.get("by")))]
+        listed = [one for one in await self._newest(params) if user in ("", user_in(one.get("by")))]
         if any(one["run_id"] == run for one in listed):
             return run
         records = await self._records()
@@ -131,11 +138,11 @@ class MeshRuns:
         for holder in _holders(record):
             with suppress(MeshError):
                 response = await self._query_node(holder, query, params)
-                return to_json(_for_display(msgspec.json.decode(response), record)) if has_status else response
+                return await self._shown(response, record) if has_status else response
         # Other nodes may share a holder's database. An unlisted copy may be stale, so it reports its own status.
         try:
             response = await self._query_any(query, params, node)
-            return to_json(_for_display(msgspec.json.decode(response), None)) if has_status else response
+            return await self._shown(response, None) if has_status else response
         except InvalidInput:
             if record is None and (problem := self._mesh.state.freshness.problem):
                 raise Unreachable(f"no reachable node has run {run}, and {problem}") from None
@@ -151,6 +158,22 @@ class MeshRuns:
                     "put those back, or use `meshnode restore` with a file from `meshnode backup`"
                 ) from None
             raise
+
+    async def _shown(self, response: bytes, record: RunRecord | None) -> bytes:
+        run = _for_display(msgspec.json.decode(response), record)
+        await self._update_totals([run], run["run_id"])
+        return to_json(run)
+
+    async def _update_totals(self, runs: list[dict[str, Any]], only: str = "") -> None:
+        """Add the spend that has arrived since detached runs were stored, in place. only: as for `spent_by_run`."""
+        detached = (run for run in runs if self._mesh.state.machine.runs.get(run["run_id"]))
+        parts = [(run["run_id"], part) for run in detached for part in (run, run.get("summary") or {})]
+        parts = [(run_id, part) for run_id, part in parts if part.get("spent")]
+        recorded = await spent_by_run(self._mesh, only, is_exact=False) if parts else {}
+        for run_id, part in parts:
+            stored = msgspec.convert(part["spent"], Spent)
+            totals = updated_totals(self._mesh, stored, part.get("cost_usd"), recorded.get(run_id))
+            part.update(totals, spent=totals["spent"].to_json())
 
     async def compare(self, params: Mapping[str, str], node: str = "") -> bytes:
         """Compare `run` with `other`, which may be stored on another node."""
