@@ -20,6 +20,7 @@ from meshnode.optimization.demo_kinds import NO_DEMOS
 from meshnode.optimization.mutation import bases_by_model
 from meshnode.optimization.search_space import Candidate, Space, State, Trial
 from meshnode.optimization.teacher import teacher_for
+from meshnode.programs.dspy_state import BARE
 from meshnode.programs.nearest_demos import demo_count
 from meshnode.programs.state_validation import MODEL
 
@@ -35,6 +36,7 @@ class DemoSizes:
         self._indexes = ladder.longest_list(space.listed[:most], lambda at: _size_bytes(space.demo(at)))
         self._trials: list[Trial] = []
         self._sizes: dict[int, int] = {} if demo_count(space.base) else {0: 0}  # by trial
+        self._leading: Sequence[Mapping[str, Any]] = ()  # the demos that come first in a prompt
         self._proposals = self._in_rounds()
 
     @property
@@ -58,7 +60,7 @@ class DemoSizes:
         if demos is None:
             demos = list(map(self._space.demo, self._indexes))
         bases = bases_by_model(self._space)
-        candidates = (_prefix(base, demos, size) for size in ladder.usual_sizes(len(demos)) for base in bases)
+        candidates = (self._prefix(base, demos, size) for size in ladder.usual_sizes(len(demos)) for base in bases)
         return [one for one in candidates if one.state != self._space.base]
 
     def propose(self) -> Sequence[Candidate]:
@@ -92,6 +94,8 @@ class DemoSizes:
             completed = list((dict(zip(self._indexes, demos, strict=True)) | teacher.solved).values())
             runs = list(teacher.solved.values()) if self._space.rules.protects_runs else []
             demos = ladder.longest_list(completed if self._space.shows_labeled else teacher.demos, _size_bytes, runs)
+            if self._space.rules.is_one_search and set(self._space.traced) - {BARE}:
+                self._leading = runs  # as in a selection; see `demos_by_predictor`
         demos = ladder.shuffled_rungs(demos, self._rng)
         candidates = self.usual_candidates(demos)
         while candidates:
@@ -105,8 +109,13 @@ class DemoSizes:
         for state in {one.get(MODEL): one for one in failed}.values():
             size = next((one for one in ladder.sizes_for(len(demos)) if one < demo_count(state)), 0)
             if size not in ladder.RUNGS:
-                candidates.append(_prefix(state, demos, size))
+                candidates.append(self._prefix(state, demos, size))
         return candidates
+
+    def _prefix(self, base: State, demos: Sequence[Mapping[str, Any]], size: int) -> Candidate:
+        shown = sorted(demos[:size], key=lambda demo: demo not in self._leading)
+        changes = {"demos": list(map(dict, shown))} if size or demo_count(base) else {}
+        return Candidate({**base, **changes}, note=size_name(size))
 
 
 def with_fixed_demos(space: Space, state: State) -> Space:
@@ -117,11 +126,6 @@ def with_fixed_demos(space: Space, state: State) -> Space:
 def size_name(count: int) -> str:
     """Return the note of a candidate with so many demos, which is also its key in the result's `kinds`."""
     return counted(count, "demo") if count else NO_DEMOS
-
-
-def _prefix(base: State, demos: Sequence[Mapping[str, Any]], size: int) -> Candidate:
-    changes = {"demos": [dict(demo) for demo in demos[:size]]} if size or demo_count(base) else {}
-    return Candidate({**base, **changes}, note=size_name(size))
 
 
 def _size_bytes(demo: Mapping[str, Any]) -> int:

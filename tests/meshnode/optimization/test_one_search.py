@@ -1,0 +1,143 @@
+"""`demos select`, `optimize` and `Optimize` are one search, with one set of options."""
+
+import json
+
+import httpx
+import pytest
+
+import meshnode
+from meshnode.core.host.node_registry import registered
+from meshnode.optimization import request as optimization
+from meshnode.optimization.demos import selection_run
+from tests.meshnode.cli.command import CommandLine
+from tests.meshnode.optimization import imitator
+from tests.meshnode.optimization.imitator import Imitator, app, tickets
+
+pytestmark = [pytest.mark.xdist_group("one search"), pytest.mark.filterwarnings("ignore::Warning")]
+
+
+@pytest.fixture(scope="module")
+def model():
+    started = Imitator()
+    yield started
+    started.close()
+
+
+@pytest.fixture(scope="module")
+def mesh(model):
+    with meshnode.connect(app=app, models={"small": {"base": model.base}}) as connected:
+        yield connected
+
+
+@pytest.fixture
+def divisions(monkeypatch):
+    """The tickets of the scoring set, the demo source and the test of each search."""
+    found = []
+    split = optimization.split
+
+    def record(*arguments):
+        division = split(*arguments)
+        found.append([[one["ticket"] for one in examples] for examples in division[:3]])
+        return division
+
+    monkeypatch.setattr(optimization, "split", record)
+    monkeypatch.setattr(selection_run, "split", record)
+    return found
+
+
+def compiled(model, program, rows, **options):
+    import dspy
+
+    from meshnode.dspy import Optimize
+
+    lm = dspy.LM("openai/small", api_base=model.base, api_key="none", model_type="chat", cache=False)
+    trainset = [dspy.Example(row).with_inputs("ticket") for row in rows]
+    with dspy.context(lm=lm):
+        optimizer = Optimize(dspy.evaluate.answer_exact_match, **options)
+        return optimizer.compile(getattr(imitator, program)(), trainset=trainset)
+
+
+def shown(program, state):
+    """Return the demos that DSPy has once it has loaded a state."""
+    import meshnode.dspy
+
+    return demos_of(meshnode.dspy.load(getattr(imitator, program)(), state))
+
+
+def demos_of(module):
+    return [[without_mark(demo) for demo in predictor.demos] for predictor in module.predictors()]
+
+
+def without_mark(demo):
+    return {name: value for name, value in dict(demo).items() if name != "augmented"}
+
+
+@pytest.mark.parametrize(
+    ("program", "count", "seed"), [("plain", 60, 0), ("plain", 170, 5), ("reasoned", 60, 1), ("stepped", 44, 2)]
+)
+def test_all_entry_points_choose_the_same_demos(mesh, model, divisions, program, count, seed):
+    rows = tickets(count)
+    selected = mesh.demos.select(program, rows, k="auto", seed=seed)
+    optimized = mesh.optimize(program, rows, max_demos="auto", seed=seed)
+    best = compiled(model, program, rows, max_demos="auto", seed=seed)
+    assert divisions == [divisions[0]] * 3
+    assert len(selected.demos) >= 12
+    assert shown(program, selected.state) == shown(program, optimized.state) == demos_of(best)
+    assert selected.held_out == optimized.held_out == best.report.held_out
+
+
+def test_a_fixed_number_of_demos_has_the_same_splits(mesh, model, divisions):
+    rows = tickets(48, topics=3)
+    mesh.demos.select("plain", rows, k=3, seed=2, runs=20)
+    mesh.optimize("plain", rows, max_demos=3, seed=2, max_trials=2)
+    compiled(model, "plain", rows, max_demos=3, seed=2, max_trials=2)
+    assert divisions == [divisions[0]] * 3
+    assert all(divisions[0])
+
+
+def test_columns_may_differ_in_letter_case(mesh):
+    rows = tickets(24, topics=3)
+    titled = [{name.title(): value for name, value in row.items()} for row in rows]
+    wanted = mesh.optimize("plain", rows, max_demos="auto")
+    assert wanted.score == 100
+    assert mesh.optimize("plain", titled, max_demos="auto").state == wanted.state
+    assert mesh.demos.select("plain", titled, k="auto").demos == wanted.state["demos"]
+
+
+@pytest.fixture
+async def node(nodes, model, tmp_path, monkeypatch):
+    monkeypatch.setenv("MESHNODE_RUNTIME_DIR", str(tmp_path / "run"))
+    started = await nodes.start("a", app=app, models={"small": {"base": model.base}}, workers=1, http=True)
+    with registered(started.ready, started.token):
+        yield started
+
+
+async def test_http_takes_every_option_of_a_selection_but_no_path(node, tmp_path):
+    body = {"program": "plain", "train": tickets(12, topics=2), "k": 2}
+    async with httpx.AsyncClient(headers={"authorization": f"Bearer {node.token}"}, timeout=60) as client:
+        url = f"http://{node.ready['http']}/demos"
+        response = await client.post(url, json=body | {"threshold": 0.5, "runs": 20, "labelled": 4})
+        assert len(response.json()["demos"]) == 2
+        (tmp_path / "rows.json").write_text(json.dumps(tickets(12)))
+        for name in ("train", "val", "test", "base", "state", "store"):
+            response = await client.post(url, json=body | {name: str(tmp_path / "rows.json")})
+            assert response.status_code == 400, name
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("search", ["demos select plain dev.json -k auto", "optimize plain dev.json --demos auto"])
+async def test_the_commands_take_several_files_and_start_from_a_run(node, tmp_path, search):
+    files = {"dev": tickets(12, 100, 4), "first": tickets(2, 0, 4), "second": tickets(2, 2, 4)}
+    files |= {"test": tickets(6, 200, 4), "more": tickets(5, 300, 4)}
+    for name, rows in files.items():
+        (tmp_path / f"{name}.json").write_text(json.dumps(rows))
+    line = f"{search} --metric exact --train first.json --train second.json --test test.json --test more.json"
+    run = CommandLine(tmp_path).run
+    first = await run(*line.split(), "--name", "first")
+    assert "11 test examples" in first.out
+    assert "+100.00 over" in first.out
+    assert "digest" not in first.out
+    shown = await run("runs", "show", "first")
+    assert ("digest" in shown.out) == search.startswith("demos")
+    again = await run(*line.split(), "--base", "first", "--json")
+    assert again.json["held_out"]["base_score"] == 100
