@@ -55,7 +55,7 @@ async def test_it_chooses_the_number_of_demos_and_shows_each_size(meshnode: Comm
     assert outcome.code == 0, outcome.err
     kinds = outcome.out.partition("each kind of demos")[2]
     assert re.findall(r"(\w+) demos +\d", kinds) == ["no", "4", "20"]
-    assert "not a valid integer or 'auto'" in (await meshnode.run(*command, "--demos", "many")).err
+    assert "give an integer from 0, or 'auto'" in (await meshnode.run(*command, "--demos", "many")).err
 
 
 async def test_it_optimizes_in_this_process_and_the_run_can_be_shown(meshnode: CommandLine, data: Path) -> None:

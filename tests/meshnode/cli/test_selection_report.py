@@ -12,7 +12,7 @@ from click.testing import CliRunner
 from meshnode.cli.optimize import promote as promotion
 from meshnode.cli.optimize.demos import demos
 from meshnode.cli.optimize.selection_file import read_selection, write_selection
-from meshnode.cli.optimize.selection_report import describe_tolerance, print_sizes, report_selection
+from meshnode.cli.optimize.selection_report import describe_tolerance, print_sizes, print_vote, report_selection
 from meshnode.cli.runs.commands import runs
 from meshnode.errors import MeshError
 from meshnode.evaluation.state_loading import state_as_object
@@ -37,22 +37,18 @@ def lines_of(text):
     return [" ".join(line.split()) for line in text.splitlines() if re.search(r"\w", line)]
 
 
-@pytest.mark.parametrize(("out", "where"), [("demos.json", "demos.json"), (None, "`meshnode runs show r1 --json`")])
-def test_the_held_out_score_leads_and_the_sizes_and_the_first_demos_follow(tmp_path, capsys, out, where):
-    report_selection(selection(16, held_out=TESTED, sizes=SIZES), out and tmp_path / out, as_json=False)
-    assert lines_of(capsys.readouterr().out.replace(f"{tmp_path}/", "")) == [
+def test_the_report_has_the_held_out_score_and_the_sizes_but_no_demo_or_hash(capsys):
+    report_selection(selection(16, held_out=TESTED, sizes=SIZES, examples=48, train=72), None, as_json=False)
+    assert lines_of(capsys.readouterr().out) == [
         "held-out score 72.50 (95 % interval 57.00 to 84.00; 40 test examples)",
         "improvement +30.00 over 42.50 without demos (95 % interval +12.00 to +48.00); established",
         "sizes tried; the chosen one's search score is optimistic",
         "demos search score examples prompt tokens USD per 1,000 calls",
         *ROWS,
         "- is unknown: the runs came from a cache, failed, or reported no tokens",
-        "by steps demo",
-        *(f'a 0 {{"question": "case {number}"}}' for number in range(3)),
-        f"and 13 more demos; see {where}",
+        "demos 16",
         "decided local",
-        "digest d1",
-        "reason it is alone",
+        "examples 48 to score, 72 for demos",
         "run r1",
     ]
 
@@ -154,7 +150,7 @@ def test_the_dspy_report_aligns_a_long_label():
 
 def test_a_demo_of_several_predictors_starts_with_the_programs_input(capsys):
     demo = {"act": {"summary": "long " * 100}, "classify": {"email": "hello", "kind": "other"}}
-    report_selection(selection(1, demos=[demo], inputs=["email"]), None, as_json=False)
+    print_vote(selection(1, demos=[demo], inputs=["email"]))
     assert '{"classify": {"email": "hello", "kind": "other"}, "act"' in capsys.readouterr().out
 
 

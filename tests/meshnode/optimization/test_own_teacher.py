@@ -288,4 +288,4 @@ async def test_the_command_writes_a_taught_result_and_then_keeps_it(nodes, vendo
     body = {"program": "student", "metric": "exact", "select": {"val": str(tmp_path / "val.jsonl")}}
     async with httpx.AsyncClient(headers={"authorization": f"Bearer {node.token}"}) as client:
         response = await client.post(f"http://{node.ready['http']}/detached-runs", json=body)
-    assert "as lists of objects" in response.text, "a path on the node is never read"
+    assert "as a list of objects" in response.text, "a path on the node is never read"

@@ -18,5 +18,5 @@ def described(program, model=""):
 
 
 def write(state, path, program):
-    write_state(state, path, msgspec.to_builtins(described(program, state.get("mesh_model", ""))))
+    write_state(state, path, msgspec.to_builtins(described(program, state.get("mesh_model", ""))))()
     return path

@@ -267,7 +267,8 @@ def test_every_form_of_media_is_named(name, kind):
 
 def test_the_terminal_and_the_dashboard_name_an_image(cluster, vendor, tmp_path):
     data = file_of("image", tmp_path)
-    shown = [cluster.meshnode("demos", "select", "image", data, "-k", "1").stdout]
+    selection = cluster.json("demos", "select", "image", data, "-k", "1")["run"]
+    shown = [cluster.meshnode("runs", "show", selection).stdout]
     run = cluster.json("eval", "image", data, "--metric", "exact", "--keep")["run"]
     shown.append(cluster.meshnode("runs", "show", run, "--worst", "3").stdout)
     shown += [json.dumps(send(cluster, f"/data/runs/{run}/{part}")) for part in ("rows?at=1", "rows?at=1&whole=1")]

@@ -43,7 +43,7 @@ def test_a_selection(source, metric, mesh, tmp_path):
 def test_a_selection_warns_of_a_label_that_it_never_scores(mesh):
     rows = [ROWS[0] | {"mood": "sad"}, *ROWS[1:]]
     chosen = mesh.demos.select("read", rows, metric="lowercase.written", k=1, runs=24)
-    assert "'mood' is not a valid" in " ".join(chosen.warnings)
+    assert "'mood' has 1 very rare or invalid value ('sad')" in " ".join(chosen.warnings)
 
 
 def test_rescoring(mesh, tmp_path):
