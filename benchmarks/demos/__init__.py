@@ -7,6 +7,7 @@ auto_size        `k="auto"` beside DSPy's default search: `python -m benchmarks.
 default_adapter  the same in DSPy's own prompt format: `python -m benchmarks.demos.default_adapter DATA`
 list_order       the list that `k="auto"` starts from: `python -m benchmarks.demos.list_order DATA`
 timing           time and calls beside DSPy's default search: `python -m benchmarks.demos.timing`
+first_call       the time to the first call, by the size of the file: `python -m benchmarks.demos.first_call`
 fleets           runs and time by the size and shape of the mesh: `python -m benchmarks.demos.fleets`
 public_tasks     their tasks
 small_model      their model
