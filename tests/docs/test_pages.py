@@ -17,7 +17,7 @@ from meshnode.errors import ConfigError
 from meshnode.node.controllers.routes import ROUTES as ADVICE_ROUTES
 from meshnode.server.app import build
 from meshnode.server.routes.dashboard import _FILES
-from tests.docs import settings
+from tests.docs import search_options, settings
 from tests.docs.pages import BENCHMARKS, PAGES, ROOT, Piece, blocks, code, links, sections
 from tests.meshnode.server.route_list import routes_of
 from tests.meshnode.server.standin import StandIn
@@ -101,8 +101,9 @@ def test_settings_examples_load(tmp_path: Path) -> None:
     assert rejected == []
 
 
-def test_settings_reference_is_up_to_date() -> None:
-    assert settings.PAGE.read_text() == settings.written(), "bring it up to date: python -m tests.docs.settings"
+@pytest.mark.parametrize("generator", [settings, search_options])
+def test_generated_references_are_up_to_date(generator) -> None:
+    assert generator.PAGE.read_text() == generator.written(), f"bring it up to date: python -m {generator.__name__}"
     assert [name for name, field in Config.model_fields.items() if not field.description] == []
 
 
