@@ -12,6 +12,7 @@ from meshnode.optimization.demos import selection_run
 from tests.meshnode.cli.command import CommandLine
 from tests.meshnode.optimization import imitator
 from tests.meshnode.optimization.imitator import Imitator, app, tickets
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.xdist_group("one search"), pytest.mark.filterwarnings("ignore::Warning")]
 
@@ -107,6 +108,7 @@ def test_columns_may_differ_in_letter_case(mesh):
 @pytest.fixture
 async def node(nodes, model, tmp_path, monkeypatch):
     monkeypatch.setenv("MESHNODE_RUNTIME_DIR", str(tmp_path / "run"))
+    nodes.gossip_profile = "lan"
     started = await nodes.start("a", app=app, models={"small": {"base": model.base}}, workers=1, http=True)
     with registered(started.ready, started.token):
         yield started
@@ -141,3 +143,18 @@ async def test_the_commands_take_several_files_and_start_from_a_run(node, tmp_pa
     assert ("digest" in shown.out) == search.startswith("demos")
     again = await run(*line.split(), "--base", "first", "--json")
     assert again.json["held_out"]["base_score"] == 100
+
+
+@pytest.mark.slow
+async def test_a_vote_and_detached_runs_give_the_same_answer_on_a_large_file(node, nodes, model, tmp_path):
+    await nodes.start("b", app=app, models={"small": {"base": model.base}}, workers=1)
+    await until(lambda: sum("plain" in one.programs for one in node.mesh.members()) == 2, "both to offer the program")
+    path = tmp_path / "data.json"
+    path.write_text(json.dumps(tickets(7000)))
+    options = {"seed": 3, "test": tickets(12, 7000)}
+    voted = await node.demos.select("plain", path, k="auto", **options)
+    assert (voted.decided, len(voted.demos)) == ("mesh", 16)
+    selection = await node.detached.select_demos("plain", path, k="auto", **options)
+    assert (await selection.wait()).demos == voted.demos
+    optimized = await node.detached.optimize("plain", path, max_demos="auto", **options)
+    assert (await optimized.wait()).state["demos"] == voted.demos
