@@ -7,6 +7,7 @@
     strategies, registry     random, bootstrap, beam, genetic, and plugins of the group "meshnode.strategies"
     reflective               the strategy gepa, which writes instructions
     demo_fields, demo_labels the columns that a demo shows; the classes of the labels, and their weights
+    label_coverage           warns of labels that get no demo
     demo_groups              diverse sets of demos, from which every search starts
     demo_list                orders examples into the list whose prefixes are scored
     ladder, demo_sizes       choose the number of demos

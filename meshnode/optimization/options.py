@@ -44,19 +44,19 @@ _ROWS = list[dict[str, Any]]
 _STATE = dict[str, Any]
 
 
-def _integer_from(least: int, word: str) -> Rule:
+def _integer_from(least: int, word: str | None = None) -> Rule:
     def fits(given: Any) -> bool:
         if isinstance(given, str | bool):
             return given == word
-        return INTEGER.fits(given) and bool(least <= given < 2**63)
+        return INTEGER.fits(given) and bool(least <= given < 2**63)  # it may be NumPy's
 
-    return Rule(fits, f"an integer from {least}, or {word!r}")
+    return Rule(fits, f"an integer from {least}" if word is None else f"an integer from {least}, or {word!r}")
 
 
-_AT_LEAST_ONE = Rule(lambda given: INTEGER.fits(given) and given > 0, COUNT.wanted)  # it may be NumPy's
+_AT_LEAST_ONE = Rule(_integer_from(1).fits, COUNT.wanted)
 _MAPPING = Rule(lambda given: isinstance(given, Mapping), "a dict")
 _NAME = Rule(lambda given: isinstance(given, str), "a name")
-_SEED = Rule(lambda given: isinstance(given, int) and abs(given) < 2**63, "a 64-bit integer")
+_SEED = Rule(_integer_from(1 - 2**63).fits, "a 64-bit integer")
 _SHARE = Rule(lambda given: isinstance(given, int | float) and 0 <= given < 0.5, "a share from 0 to below 0.5")
 _TEACHER = Rule(lambda given: isinstance(given, str | Teaching) and given != "", "the name of a mesh model").or_none()
 
@@ -69,7 +69,7 @@ class PortableOptions(TypedDict, total=False):
         float,
         _SHARE,
         Flag("F"),
-        Option("Without a test set, the share of the data to set aside for the test; 0 for none.", TEST_SHARE),
+        Option("Without a test set, the share of the data to test on: below 0.5, and 0 for none.", TEST_SHARE),
     ]
 
 
@@ -218,7 +218,8 @@ class SelectionOptions(SearchOptions, total=False):
         Option("The time limit in seconds. Without one, all runs are made, and outages are waited out."),
     ]
     weights: Annotated[
-        Weights | None, Option("The weights of quality, diversity and cost.", unset="the shared variables")
+        Weights | Mapping[str, int] | None,
+        Option("The weights `quality`, `diversity` and `cost`.", unset="the shared variables"),
     ]
     threshold: Annotated[
         float | None,
@@ -232,9 +233,9 @@ class SelectionOptions(SearchOptions, total=False):
     ]
     state: Annotated[Any, Option("The program's initial state. If it has demos, it counts as `base`.", inline=_STATE)]
     labelled: Annotated[
-        int, INTEGER, Option("The labeled examples that a DSPy program sees while it makes demos.", LABELED)
+        int, _integer_from(0), Option("The labeled examples that a DSPy program sees while it makes demos.", LABELED)
     ]
-    runs: Annotated[int, INTEGER, Option("The most scoring runs on each node.", RUNS)]
+    runs: Annotated[int, _AT_LEAST_ONE, Option("The most scoring runs on each node.", RUNS)]
 
 
 class DetachedOptimizeOptions(OptimizationOptions, DetachedOptions, total=False):

@@ -58,6 +58,8 @@ def overview_pairs(run: Run, conditions: Mapping[str, Any]) -> dict[str, object]
         for name, label in _SETTINGS.items()
         if run.settings.get(name) not in (None, "", {}, [])
     }
+    if run.kind == "selection" and "demos from" in pairs and "val" not in run.settings:
+        pairs["data"] = pairs.pop("demos from")
     if run.kind == "selection" and "tested on" in pairs:  # it stores the given set, with those that were left out
         pairs["test set"] = pairs.pop("tested on")
         del pairs["test share"]

@@ -19,11 +19,14 @@ from meshnode.evaluation.label_check import precheck_labels
 from meshnode.mesh import Mesh
 from meshnode.optimization.demo_fields import DemoFields, find_fields
 from meshnode.optimization.demo_groups import Example
+from meshnode.optimization.demo_labels import DemoLabels
+from meshnode.optimization.label_coverage import untested_labels
 from meshnode.optimization.pipeline.read_sample import Sample, size_bytes
 from meshnode.optimization.pipeline.request import SearchRequest
 from meshnode.optimization.pipeline.split_by_inputs import Inputs, find_inputs
 from meshnode.optimization.search_versions import SearchRules
 from meshnode.programs.adapters import Predictor
+from meshnode.programs.nearest_demos import is_retrieval
 
 MAX_DATA_BYTES = 12 << 20  # as JSON, of a search for demos alone; a selection's data must fit in one message
 
@@ -80,6 +83,15 @@ class Data(NamedTuple):
     inputs: Inputs
     fields: DemoFields
     columns: Mapping[str, str]
+    predictors: Sequence[Predictor]
+
+    def labels(self) -> DemoLabels:
+        """Return the labels of all sets, for warnings. CPU-bound."""
+        return DemoLabels(self.sets.joined(), self.fields)
+
+    def untested_labels(self, demos: Sequence[Mapping[str, Any]]) -> str:
+        """Return the warning about the labels that the result of `auto` lacks, if any. CPU-bound."""
+        return untested_labels(self.labels(), demos, self.predictors)
 
     def settings(self) -> dict[str, Any]:
         """Return what a run stores, so that it resumes alike even if its program has changed."""
@@ -159,20 +171,24 @@ async def precheck(mesh: Mesh, program: str, sets: Sets, request: SearchRequest,
     await precheck_labels(mesh, program, sets.joined(), request.metric, request, may_have_types=may_have_types)
 
 
-def identify(sets: Sets, described: Description, base: Any, metric: object, stored: Mapping[str, Any] | None) -> Data:
+def identify(
+    sets: Sets, described: Description, base: Mapping[str, Any], metric: object, stored: Mapping[str, Any] | None
+) -> Data:
     """Find the roles of the columns. stored: a resumed run's settings. CPU-bound. Raises InvalidInput."""
     predictors = described.predictors or ()
     columns = _other_cases(sets, described) if stored is None else stored.get(COLUMNS) or {}
     sets = sets.renamed(columns)
     examples = sets.joined()
     if stored is None:
+        if not (isinstance(base.get("demos") or [], list | tuple) or is_retrieval(base["demos"])):
+            raise InvalidInput("the base's 'demos' must be a list; give the state that a search has written")
         _check_columns(sets, described.inputs or ())
         inputs = find_inputs(examples, described.inputs, [base, {"demos": described.demos}])
     else:
         inputs = Inputs(stored.get(INPUTS, ()), stored.get(SEEN) or ())
     if stored is not None and FIELDS in stored:
-        return Data(sets, inputs, msgspec.convert(stored[FIELDS], DemoFields), columns)
-    return Data(sets, inputs, find_fields(examples, inputs.names, predictors, metric), columns)
+        return Data(sets, inputs, msgspec.convert(stored[FIELDS], DemoFields), columns, predictors)
+    return Data(sets, inputs, find_fields(examples, inputs.names, predictors, metric), columns, predictors)
 
 
 def _other_cases(sets: Sets, described: Description) -> dict[str, str]:

@@ -135,6 +135,8 @@ def _divide(
         most = len(examples) // 2
         if is_halved and not rules.is_one_search:
             most -= options.max_demos
+        if rules.is_one_search and options.only_chooses_size:  # the list needs the rare labels of the others
+            most = min(most, MAX_DEMO_TEST)
         pool, test = take_test(pool, inputs, options.test_share, most, [*(train or ()), *retrieved])
     if is_halved:
         count = _source_size(len(examples) - len(test), bool(test), options, rules)

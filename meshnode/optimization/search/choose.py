@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import inspect
 from collections.abc import Sequence
 from typing import Any
@@ -27,6 +28,7 @@ from meshnode.optimization.search_space import Candidate, Trial
 from meshnode.optimization.signal_check import SignalCheck
 from meshnode.optimization.strategies import Strategy
 from meshnode.optimization.teacher import Teacher, taught, within_mix
+from meshnode.programs.nearest_demos import fixed_demos
 
 
 class Stages:
@@ -94,7 +96,10 @@ class Stages:
                 warn_of_outcome(f"{trial.candidate.note} failed on every example: {trial.error}")
                 break
         await self._try_next(further_candidates(self._space))
-        return self._trials.best()
+        best = self._trials.best()
+        demos = fixed_demos(best.candidate.state)
+        warn_of_outcome(await asyncio.to_thread(self._context.prepared.data.untested_labels, demos))
+        return best
 
     async def _follow(self, strategy: Strategy, start: Trial) -> None:
         """Try a strategy's candidates, until it has no more or `max_trials` is reached."""

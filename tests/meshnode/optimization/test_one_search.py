@@ -118,7 +118,9 @@ async def test_http_takes_every_option_of_a_selection_but_no_path(node, tmp_path
     body = {"program": "plain", "train": tickets(12, topics=2), "k": 2}
     async with httpx.AsyncClient(headers={"authorization": f"Bearer {node.token}"}, timeout=60) as client:
         url = f"http://{node.ready['http']}/demos"
-        response = await client.post(url, json=body | {"threshold": 0.5, "runs": 20, "labelled": 4})
+        response = await client.post(
+            url, json=body | {"threshold": 1, "runs": 20, "labelled": 4, "weights": {"cost": 1}}
+        )
         assert len(response.json()["demos"]) == 2
         (tmp_path / "rows.json").write_text(json.dumps(tickets(12)))
         for name in ("train", "val", "test", "base", "state", "store"):
@@ -158,3 +160,11 @@ async def test_a_vote_and_detached_runs_give_the_same_answer_on_a_large_file(nod
     assert (await selection.wait()).demos == voted.demos
     optimized = await node.detached.optimize("plain", path, max_demos="auto", **options)
     assert (await optimized.wait()).state["demos"] == voted.demos
+
+
+def test_all_entry_points_name_a_rare_label_that_gets_no_demo(mesh, model):
+    rows = tickets(300, topics=4) + [one | {"answer": "fraud"} for one in tickets(4, start=300, topics=4)]
+    selected = mesh.demos.select("plain", rows, k="auto")
+    optimized = mesh.optimize("plain", rows, max_demos="auto")
+    for result in (selected, optimized, compiled(model, "plain", rows, max_demos="auto").report):
+        assert "the demos lack 1 of the 5 values of 'answer' ('fraud')" in " ".join(result.warnings)
