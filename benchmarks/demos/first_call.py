@@ -57,7 +57,7 @@ async def first_call_s(model: WatchedModel, search: str, rows: int, directory: P
     await asyncio.to_thread(write_rows, directory / "data.jsonl", rows)
     model.called_at.clear()
     began = time.monotonic()
-    line = search.format("module_of data.jsonl").split()
+    line = search.format("module_of data.jsonl --metric exact").split()
     pipe = asyncio.subprocess.PIPE
     command = await asyncio.create_subprocess_exec(
         sys.executable, "-m", "meshnode", *line, cwd=directory, stdout=pipe, stderr=pipe
