@@ -21,7 +21,7 @@ from meshnode.optimization.demo_fields import DemoFields, find_fields
 from meshnode.optimization.demo_groups import Example
 from meshnode.optimization.demo_labels import DemoLabels
 from meshnode.optimization.label_coverage import untested_labels
-from meshnode.optimization.pipeline.read_sample import Sample, size_bytes
+from meshnode.optimization.pipeline.read_sample import MAX_EXAMPLES, MAX_LISTED, Sample, size_bytes
 from meshnode.optimization.pipeline.request import SearchRequest
 from meshnode.optimization.pipeline.split_by_inputs import Inputs, find_inputs
 from meshnode.optimization.search_versions import SearchRules
@@ -103,14 +103,11 @@ class Data(NamedTuple):
         }
 
 
-async def read_sets(
-    examples: Examples, seed: int, rules: SearchRules, max_bytes: float, **others: Examples | None
-) -> Sets:
-    """Read the `Sets`, or samples of large ones. max_bytes: of all together. Raises InvalidInput."""
+async def read_sets(examples: Examples, request: SearchRequest, rules: SearchRules, **others: Examples | None) -> Sets:
+    """Read the `Sets`, or samples of large ones. Raises InvalidInput."""
     given = {"examples": examples} | {name: source for name, source in others.items() if source is not None}
     if rules.is_one_search:
-        sets, total = await sampled(given, seed, max_bytes)
-        warn(sampling_note(sets, total))
+        sets = await _sampled(given, request)
     else:
         sets = Sets(**{name: await read_all(source) for name, source in given.items()})
     for name, own in sets.by_name().items():
@@ -119,28 +116,27 @@ async def read_sets(
     return sets
 
 
-async def sampled(sources: Mapping[str, Examples], seed: int, max_bytes: float) -> tuple[Sets, int]:
-    """Return a sample of each set, and the number of all examples. Small sets leave their bytes to the others."""
-    samples = {name: await _sample_of(source, seed, max_bytes) for name, source in sources.items()}
+async def _sampled(sources: Mapping[str, Examples], request: SearchRequest) -> Sets:
+    """Return a sample of each set, with a warning if it is not whole. Small sets leave their bytes to the others."""
+    left_bytes = MAX_DATA_BYTES if request.only_demos else math.inf
+    samples = {name: await _sample_of(source, request, left_bytes) for name, source in sources.items()}
     sets = {name: await asyncio.to_thread(sample.examples) for name, sample in samples.items()}
-    if len(sets) > 1 and max_bytes < math.inf:
+    if len(sets) > 1 and request.only_demos:
         sizes = await asyncio.to_thread(lambda: {name: sum(map(size_bytes, own)) for name, own in sets.items()})
         for done, name in enumerate(sorted(sets, key=sizes.__getitem__)):
-            share_bytes = max_bytes // (len(sets) - done)
+            share_bytes = left_bytes // (len(sets) - done)
             if sizes[name] > share_bytes:
-                sets[name] = (await _sample_of(sets[name], seed, share_bytes)).examples()
-            max_bytes -= min(sizes[name], share_bytes)
-    return Sets(**sets), sum(sample.total for sample in samples.values())
+                sets[name] = (await _sample_of(sets[name], request, share_bytes)).examples()
+            left_bytes -= min(sizes[name], share_bytes)
+    used = sum(map(len, sets.values()))
+    total = sum(sample.total for sample in samples.values())
+    if used < total:
+        warn(f"the data is large, so the search uses a random {used:,} of its {total:,} examples")
+    return Sets(**sets)
 
 
-def sampling_note(sets: Sets, total: int) -> str:
-    """Say that the sets are a sample of so many examples; empty if they are not."""
-    used = len(sets.joined())
-    return f"the data is large, so the search uses a random {used:,} of its {total:,} examples" if used < total else ""
-
-
-async def _sample_of(source: Examples, seed: int, max_bytes: float) -> Sample:
-    sample = Sample(seed, max_bytes)
+async def _sample_of(source: Examples, request: SearchRequest, max_bytes: float) -> Sample:
+    sample = Sample(request.seed, MAX_LISTED if request.only_chooses_size else MAX_EXAMPLES, max_bytes)
     async for batch in batches(source):
         for example in batch:
             sample.add(as_mapping(example, sample.total))

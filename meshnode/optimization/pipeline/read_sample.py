@@ -19,6 +19,7 @@ from meshnode.optimization.demo_groups import MAX_LABEL_CHARS, Example
 from meshnode.optimization.demo_labels import MIN_SAMPLE, values_of
 
 MAX_EXAMPLES = 6000  # of a set: 4,000 for demos, 1,000 to score and 1,000 to test
+MAX_LISTED = 3000  # likewise, if only the number of demos is chosen; more would delay it, and add little to 64 demos
 MAX_LABELS = 1024  # different values of a column
 RARE_SHARE = 0.25  # of the limits, at most, for the first examples of each label
 
@@ -35,9 +36,10 @@ class _Entry(NamedTuple):
 class Sample:
     """A random sample of the examples that are added. total: their number."""
 
-    def __init__(self, seed: int, max_bytes: float = math.inf) -> None:
+    def __init__(self, seed: int, max_examples: int = MAX_EXAMPLES, max_bytes: float = math.inf) -> None:
         self.total = 0
         self._draw = random.Random(seed).random
+        self._max_examples = max_examples
         self._max_bytes = max_bytes
         self._heap: list[_Entry] = []
         self._heap_bytes = 0
@@ -63,7 +65,7 @@ class Sample:
         if priority > self._lowest:
             heapq.heappush(self._heap, entry)
             self._heap_bytes += entry.size_bytes
-            while len(self._heap) > MAX_EXAMPLES or self._heap_bytes > self._max_bytes:
+            while len(self._heap) > self._max_examples or self._heap_bytes > self._max_bytes:
                 dropped = heapq.heappop(self._heap)
                 self._lowest = dropped.priority
                 self._heap_bytes -= dropped.size_bytes
@@ -73,7 +75,7 @@ class Sample:
         taken: dict[int, Example] = {}
         left_bytes = self._max_bytes
         for entry in [*self._rare(), *sorted(self._heap, reverse=True)]:
-            if entry.number not in taken and len(taken) < MAX_EXAMPLES and entry.size_bytes <= left_bytes:
+            if entry.number not in taken and len(taken) < self._max_examples and entry.size_bytes <= left_bytes:
                 taken[entry.number] = entry.example
                 left_bytes -= entry.size_bytes
         return [taken[number] for number in sorted(taken)]
@@ -83,6 +85,9 @@ class Sample:
         wanted = []
         for column in example.keys() - self._free_columns:
             known = self._firsts[column]
+            cell = example[column]
+            if isinstance(cell, str) and len(known.get(cell, ())) >= MIN_SAMPLE:  # as in most rows
+                continue
             if len(known) > MAX_LABELS:
                 self._free_columns.add(column)
                 del self._firsts[column]
@@ -98,7 +103,7 @@ class Sample:
             for value, entries in firsts.items():
                 if counts[value] <= MIN_SAMPLE:
                     turns += enumerate(entries)
-        return [entry for _, entry in sorted(turns, key=lambda turn: turn[0])[: int(RARE_SHARE * MAX_EXAMPLES)]]
+        return [entry for _, entry in sorted(turns, key=lambda turn: turn[0])[: int(RARE_SHARE * self._max_examples)]]
 
 
 def _labels(example: Example, column: str) -> list[str]:

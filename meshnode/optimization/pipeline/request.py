@@ -24,3 +24,13 @@ class SearchRequest(RunRequest, frozen=True, kw_only=True):
     def teaching(self) -> Teaching | None:
         """The user's teacher, if any."""
         return Teaching(self.teacher) if isinstance(self.teacher, str) else self.teacher
+
+    @property
+    def only_chooses_size(self) -> bool:
+        """Whether the ladder's race is the whole search."""
+        raise NotImplementedError
+
+    @property
+    def only_demos(self) -> bool:
+        """Whether the search is a selection, or one that must give the same answer as a selection."""
+        return self.only_chooses_size

@@ -42,8 +42,8 @@ class Inputs(NamedTuple):
 
     def key(self, example: Example) -> str:
         """Return the hash of an example's inputs."""
-        values = [example.get(name) for name in self.names]
-        return hashlib.sha256(pack(_in_order(values))).hexdigest()[:16]
+        values = [_in_order(example.get(name)) for name in self.names]
+        return hashlib.sha256(pack(values)).hexdigest()[:16]
 
     def group(self, example: Example) -> str:
         """Return the key that an example shares with its near-copies."""
@@ -162,6 +162,8 @@ def _demos_in(value: Any, *, is_demo: bool = False) -> Iterator[Mapping[str, Any
 
 
 def _in_order(value: Any) -> Any:
+    if isinstance(value, str):
+        return value
     if isinstance(value, Mapping):
         return {name: _in_order(value[name]) for name in sorted(value, key=str)}
     return [_in_order(inner) for inner in value] if isinstance(value, list) else value

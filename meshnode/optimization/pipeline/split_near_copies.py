@@ -85,4 +85,5 @@ def _are_alike(one: Sequence[str], other: Sequence[str], weights: Mapping[str, i
     shared = set(one).intersection(other)
     if 4 * len(shared) < NEAR_DUPLICATE * (len(one) + len(other)):  # a quick check, without the weights
         return False
-    return 2 * sum(weights[word] for word in shared) >= NEAR_DUPLICATE * sum(weights[word] for word in (*one, *other))
+    weight_of = weights.__getitem__
+    return 2 * sum(map(weight_of, shared)) >= NEAR_DUPLICATE * sum(map(weight_of, chain(one, other)))
