@@ -43,9 +43,10 @@ from meshnode.integrations.dspy.structure import classes_of, named_predictors
 from meshnode.integrations.dspy_provider import named_run
 from meshnode.mesh import Mesh
 from meshnode.optimization.demos import RoundProgress, Selection
-from meshnode.optimization.demos.estimate import MAX_TEST, source_count
+from meshnode.optimization.demos.estimate import source_count
 from meshnode.optimization.demos.select import Demos
 from meshnode.optimization.options import DEFAULT_K, RUNS, DemoCount
+from meshnode.optimization.pipeline.test import MAX_DEMO_TEST
 from meshnode.optimization.teaching import Teaching
 from meshnode.programs.app import App
 from meshnode.programs.metric_labels import labels_of
@@ -259,7 +260,7 @@ class DemoConsensus(Teleprompter):
         if not demos:
             raise RemoteError(f"the metric accepted no run, so there are no demos; the mesh was not used: {reason}")
         show(made, demos, classes_of(made))
-        scored = (train[count:] or train)[: min(self._runs, MAX_TEST)]
+        scored = (train[count:] or train)[: min(self._runs, MAX_DEMO_TEST)]
         score = dspy.Evaluate(devset=scored, metric=self._metric)(made).score / 100
         digest = hashlib.sha256(repr(demos).encode()).hexdigest()
         return Selection(demos=demos, scores=[score] * len(demos), digest=digest, decided="local", reason=reason)

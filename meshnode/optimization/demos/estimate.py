@@ -13,7 +13,6 @@ from meshnode.optimization.pipeline.test import MIN_TEST, held_out_count
 from meshnode.optimization.teaching import Teaching
 
 DEFAULT_LIARS = 1
-MAX_TEST = 256
 SOURCES_PER_DEMO, MIN_SOURCES, MAX_SOURCES = 4, 24, 96
 SETUP_RUNS = 2  # on each node: one checks that the program works there, and one detects DSPy
 BASE_RUNS = 400  # a search makes these (fewer on a tiny data set), and RUNS_PER_EXAMPLE for each example

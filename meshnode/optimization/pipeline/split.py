@@ -21,11 +21,10 @@ from meshnode.optimization.pipeline.split_by_inputs import (
     take_test,
     with_missing_labels,
 )
-from meshnode.optimization.pipeline.test import unseen
+from meshnode.optimization.pipeline.test import held_out_count, unseen
 from meshnode.optimization.search_versions import SearchRules
 from meshnode.programs.nearest_demos import retrieval_in
 
-MAX_DEMO_TEST = 256  # a search for demos alone makes few runs, which a larger test would dwarf
 MAX_SCORED = 1000  # of the examples that a search divides by itself; more would add cost, and little precision
 
 
@@ -75,7 +74,7 @@ def split(data: Data, options: SplitOptions, base: Mapping[str, Any], rules: Sea
     inputs = with_near_copies(data, base, rules)
     scored, train, test = _divide(data.sets, options, inputs, retrieved_in(base), rules)
     if rules.is_one_search and options.only_demos and data.sets.test is None:
-        del test[MAX_DEMO_TEST:]
+        del test[held_out_count(len(data.sets.examples), options.test_share) :]
     if not (rules.follows_labels and options.max_demos):
         if options.only_chooses_size:
             scored = [scored[index] for index in sorted(shuffled(len(scored), options.seed)[: ladder.SCORED_EXAMPLES])]
@@ -136,7 +135,7 @@ def _divide(
         if is_halved and not rules.is_one_search:
             most -= options.max_demos
         if rules.is_one_search and options.only_chooses_size:  # the list needs the rare labels of the others
-            most = min(most, MAX_DEMO_TEST)
+            most = min(most, held_out_count(len(examples), options.test_share))
         pool, test = take_test(pool, inputs, options.test_share, most, [*(train or ()), *retrieved])
     if is_halved:
         count = _source_size(len(examples) - len(test), bool(test), options, rules)

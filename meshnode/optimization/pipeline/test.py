@@ -30,11 +30,12 @@ from meshnode.storage.runs import Scored
 Key: TypeAlias = Callable[[Example], Hashable]
 
 MIN_TEST, MAX_TEST = 10, 1000  # examples to set aside; fewer show nothing, and more add little
+MAX_DEMO_TEST = 256  # a search for demos alone makes few runs, which a larger test would dwarf
 
 
 def held_out_count(examples: int, share: float) -> int:
-    """Return the most examples that are set aside for the test."""
-    count = min(MAX_TEST, int(share * examples))
+    """Return the most examples on which a search for demos alone is tested, without a test set of the user."""
+    count = min(MAX_DEMO_TEST, int(share * examples))
     return count if count >= MIN_TEST else 0
 
 

@@ -8,7 +8,12 @@ import pytest
 import meshnode
 from meshnode.core.host.node_registry import registered
 from meshnode.optimization import request as optimization
+from meshnode.optimization.demo_fields import DemoFields
 from meshnode.optimization.demos import selection_run
+from meshnode.optimization.pipeline.read import Data, Sets
+from meshnode.optimization.pipeline.split_by_inputs import Inputs
+from meshnode.optimization.pipeline.split_earlier import set_test_aside
+from meshnode.optimization.search_versions import RULES
 from tests.meshnode.cli.command import CommandLine
 from tests.meshnode.optimization import imitator
 from tests.meshnode.optimization.imitator import Imitator, app, tickets
@@ -92,8 +97,10 @@ def test_a_fixed_number_of_demos_has_the_same_splits(mesh, model, divisions):
     mesh.demos.select("plain", rows, k=3, seed=2, runs=20)
     mesh.optimize("plain", rows, max_demos=3, seed=2, max_trials=2)
     compiled(model, "plain", rows, max_demos=3, seed=2, max_trials=2)
-    assert divisions == [divisions[0]] * 3
-    assert all(divisions[0])
+    (scored, train, tested), optimized, scripted = divisions
+    assert optimized == scripted
+    assert [scored, train, tested] == [*optimized[:2], optimized[2][:12]], "a selection tests on at most a quarter"
+    assert all(optimized)
 
 
 def test_columns_may_differ_in_letter_case(mesh):
@@ -168,3 +175,9 @@ def test_all_entry_points_name_a_rare_label_that_gets_no_demo(mesh, model):
     optimized = mesh.optimize("plain", rows, max_demos="auto")
     for result in (selected, optimized, compiled(model, "plain", rows, max_demos="auto").report):
         assert "the demos lack 1 of the 5 values of 'answer' ('fraud')" in " ".join(result.warnings)
+
+
+@pytest.mark.parametrize(("count", "tested"), [(60, 15), (2000, 256)])
+def test_a_stored_selection_of_version_7_keeps_its_test_set(count, tested):
+    data = Data(Sets(tickets(count)), Inputs(["ticket"]), DemoFields(), {}, ())
+    assert len(set_test_aside(data, 0.25, {}, RULES[7]).test) == tested
