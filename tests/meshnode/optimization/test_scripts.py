@@ -62,7 +62,10 @@ def test_a_saved_state_keeps_its_splitter():
 async def test_a_new_search_has_the_splitter_that_all_nodes_know(nodes, monkeypatch, level, version, splitter):
     app = meshnode.App()
     app.program("echo")(lambda: lambda inputs, state=None: {"answer": inputs["text"][:1]})
-    monkeypatch.setattr(listeners, "PROTOCOL_LEVEL", level)
+    nodes.gossip_profile = "lan"
+    with monkeypatch.context() as patch:
+        patch.setattr(listeners, "PROTOCOL_LEVEL", level)
+        await nodes.start("other")
     node = await nodes.start("a", app=app)
     assert version_of_nodes(node.mesh, SEARCH_VERSION) == version
     rows = [{"text": f"{'ab'[at % 2]}{at}", "answer": "a"} for at in range(30)]
