@@ -33,6 +33,7 @@ class SplitOptions(NamedTuple):
 
     max_demos: in a prompt; with `chooses_size`, their usual number. only_chooses_size: nothing else varies.
     only_demos: the search is a selection, or only chooses the size. reflects: it needs a source even without demos.
+    is_number_wanted: `max_demos` is more than a default limit.
     can_show: whether an example is small enough to be a demo.
     """
 
@@ -43,6 +44,7 @@ class SplitOptions(NamedTuple):
     only_chooses_size: bool = False
     only_demos: bool = False
     reflects: bool = False
+    is_number_wanted: bool = True
     can_show: Callable[[Example], bool] | None = None
 
 
@@ -156,7 +158,7 @@ def _source_size(examples: int, has_test: bool, options: SplitOptions, rules: Se
         count = max(round(share * examples), min(2 * k, examples // 2) if rules.is_one_search else k)
     if options.chooses_size:
         return max(count, ladder.top_size(examples))
-    if rules.is_one_search:  # a search needs some choice, and something to score on
+    if rules.is_one_search and options.is_number_wanted:  # that needs some choice, and something to score on
         return max(count, min(k + 1, examples * 3 // 4))
     return count
 

@@ -74,7 +74,8 @@ async def run_test(
         if awaited is None or awaited or best.rows.keys() >= set(indexes):
             await base.run(indexes, lane=0)
 
-    await run_all([run_best] if base is best else [run_best, run_base], parallel)
+    # The base is usually cheaper, so starting with it leaves more pairs if the budget ends.
+    await run_all([run_best] if base is best else [run_base, run_best], parallel)
 
 
 def measure(

@@ -81,4 +81,4 @@ async def test_stateful_program_still_gets_demos(node):
     result = await node.optimize("shown", DATA, variables=["style"], max_trials=8)
     assert result.score == 100.0
     assert result.state["demos"]
-    assert (result.examples, result.train) == (2, 6)
+    assert (result.examples, result.train) == (4, 4)
