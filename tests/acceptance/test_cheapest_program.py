@@ -54,7 +54,7 @@ def from_dry_run_to_serving(cluster, base):
 
     data = (f"{folder}/data.jsonl", "--metric=exact")
     refused = cluster.meshnode("optimize", "misnamed", *data, check=False)
-    assert (refused.returncode, "no demo would reach the model" in refused.stderr) == (1, True), refused.stderr
+    assert (refused.returncode, "the program has no output 'answer'" in refused.stderr) == (1, True), refused.stderr
     line = ("optimize", "route", *data, "--model=big", "--model=small", "--target=85", "--max-trials=8")
     estimate = cluster.json(*line, "--dry-run")
     own_model = cluster.meshnode("optimize", "route", *data, "--dry-run")

@@ -220,7 +220,7 @@ def test_a_paused_optimization_writes_a_file_for_dspy(project):
 
 def test_the_terminal_and_the_dashboard_show_the_inputs_of_a_demo_first(project):
     project.vendor.needs = ["demos"]
-    printed = project.command("demos select bare data.json -k 2").stdout
+    run = re.search(r"^run +(\S+)", project.command("demos select bare data.json -k 2").stdout, re.MULTILINE)[1]
+    printed = project.command(f"runs show {run}").stdout
     assert ('{"question": ' in printed, "augmented" in printed) == (True, False)
-    run = re.search(r"^run +(\S+)", printed, re.MULTILINE)[1]
     assert list(map(list, get(project.node.http, f"/data/runs/{run}")["demos"])) == [["question", "answer"]] * 2

@@ -13,6 +13,7 @@ import dspy, meshnode
 app = meshnode.App()
 app.lm(lambda: dspy.LM("mesh/gpt-4o-mini"))
 app.program("mood")(lambda: dspy.Predict("review -> mood"))
+app.metric("broken")(lambda example, prediction: example["no such column"])
 """
 
 
@@ -26,14 +27,14 @@ def test_a_failed_selection_during_and_after_its_cluster(laptop):
     (laptop.home / "app.py").write_text(APP)
     (laptop.home / "d.jsonl").write_text("\n".join(json.dumps({"review": f"r{n}", "mood": "good"}) for n in range(60)))
     laptop(f"{ONE_NODE} --accept-apps --stand-in")
-    error = laptop("demos select mood d.jsonl --app app:app -k auto", code=1).stderr.splitlines()[-1]
+    error = laptop("demos select mood d.jsonl --app app:app -k auto --metric broken", code=1).stderr.splitlines()[-1]
     run = laptop.json("runs status last")["run"]
     resumed = laptop(f"runs resume {run}").stderr
     laptop(f"runs wait {run}", code=1)
     table = laptop("runs status").stdout
     laptop("cluster down --delete")
     assert re.search(r"mood +failed", laptop("runs list").stdout)
-    assert re.search("exact@FIELD.*start a new run", error)
+    assert re.search("no such column.*start a new run", error)
     assert f"runs wait {run} --out FILE" in resumed
     assert re.search(r"failed +\d+% ", table)
     laptop(ONE_NODE)

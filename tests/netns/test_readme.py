@@ -125,7 +125,8 @@ def test_the_whole_readme_on_the_local_cluster(network: Site, installed: Path) -
     assert "started 3 nodes; 3 are running." in output
     assert set(SELECTED.splitlines()) - set(map(str.rstrip, output.splitlines())) == {"…"}, output
     assert "warning" not in output
-    assert re.search(r"^validators +node-\d, node-\d, node-\d$", output, re.MULTILINE), output
+    shown = shell("meshnode runs show " + re.findall(r"^run +(\S+)", output, re.MULTILINE)[0])
+    assert re.search(r"^validators +node-\d, node-\d, node-\d$", shown, re.MULTILINE), shown
     script = "import meshnode\nwith meshnode.connect() as mesh: print(mesh.variables.get('temperature'))"
     assert shell(f'python -c "{script}"') == "0.2\n"
     finish_the_tour(shell)

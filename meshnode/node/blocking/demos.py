@@ -37,7 +37,7 @@ class BlockingDemos:
             >>> with meshnode.connect() as mesh:
             ...     selection = mesh.demos.select("triage", "support.csv", k="auto", budget_usd=1)
             >>> selection.decided, len(selection.demos)
-            ('mesh', 16)
+            ('mesh', 43)
         """
         payer = named_run() if options.get("budget_usd") is None else current_run().payer
 

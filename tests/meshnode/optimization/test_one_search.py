@@ -181,3 +181,9 @@ def test_all_entry_points_name_a_rare_label_that_gets_no_demo(mesh, model):
 def test_a_stored_selection_of_version_7_keeps_its_test_set(count, tested):
     data = Data(Sets(tickets(count)), Inputs(["ticket"]), DemoFields(), {}, ())
     assert len(set_test_aside(data, 0.25, {}, RULES[7]).test) == tested
+
+
+def test_demos_that_dspy_would_ignore_are_refused(mesh):
+    rows = [{"ticket": one["ticket"], "team": one["answer"]} for one in tickets(12)]
+    with pytest.raises(meshnode.InvalidInput, match="no demo would reach the model"):
+        mesh.optimize("plain", rows, metric=lambda example, prediction: example["team"] == prediction["answer"])
