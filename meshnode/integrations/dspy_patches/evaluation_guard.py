@@ -16,6 +16,7 @@ from functools import partial
 from typing import Any
 
 import dspy
+from msgspec.structs import replace
 
 from meshnode.core.backoff import backoff_delay
 from meshnode.core.task_context import paying_user, run_user
@@ -24,7 +25,7 @@ from meshnode.evaluation import failures
 from meshnode.integrations.dspy_patches.metering import refuse_uncovered
 from meshnode.integrations.dspy_provider import is_connected
 from meshnode.programs.tasks.result import TaskError
-from meshnode.recovery import Category, Reason
+from meshnode.recovery import Category, Reason, category_of_status
 
 _SETTING = "_mesh_attempt"  # takes an example's `_Attempt` to DSPy's threads; the "_" prefix keeps it local
 
@@ -134,6 +135,9 @@ def failure_of(error: BaseException) -> TaskError | None:
     if isinstance(error, MeshTimeout) and error.reason != Reason.OUTAGE:  # the example's own timeout
         return None
     failure = TaskError.from_exception(error)
+    status = getattr(error, "status", None) or 0
+    if failure.code == "LMServerError" and category_of_status(status) is Category.BUSY:
+        failure = replace(failure, code=f"http_{status}")
     return failure if failures.budget_error_of(failure) or failures.is_infrastructure_failure(failure) else None
 
 

@@ -1,5 +1,6 @@
 """While a mesh is open, DSPy scores neither an outage nor a used-up budget."""
 
+import asyncio
 import getpass
 import time
 import uuid
@@ -250,16 +251,18 @@ def test_a_timeout_is_scored_only_if_no_model_has_hung(place, vendor, monkeypatc
         assert mesh.dspy_statistics()[place] == 4
 
 
-def test_an_evaluation_ends_after_the_gateways_one_wait_for_a_busy_server(vendor, monkeypatch):
+@pytest.mark.parametrize("total_s", [0.01, 1.0], ids=["the server's response", "the gateway's refusal"])
+def test_an_evaluation_ends_after_the_gateways_one_wait_for_a_busy_server(vendor, monkeypatch, total_s):
     monkeypatch.setattr(failures, "OUTAGE_WAIT_S", 0.1)
     monkeypatch.setattr(metering, "LONG_WAIT_S", 0.1)
     monkeypatch.setattr(vendor, "status", 503)
     waits = []
     wait = dispatch.request_with_retry
 
-    def short_wait(call, choose, policy, *more):
+    async def short_wait(call, choose, policy, *more):
         waits.append(call)
-        return wait(call, choose, replace(policy, total_s=1.0, longest_pause_s=0.1), *more)
+        await asyncio.sleep(0.5)
+        return await wait(call, choose, replace(policy, total_s=total_s, longest_pause_s=0.1), *more)
 
     monkeypatch.setattr(dispatch, "request_with_retry", short_wait)
     models = {"busy": {"base": vendor.base}}
