@@ -1,159 +1,184 @@
-"""Test scores of demo selection and the optimizer on SmolLM2, beside no demos, a random set and random search.
+"""Test scores of `demos select -k auto --prompt auto` on SmolLM2, beside two of DSPy's optimizers.
 
-    python -m benchmarks.demos.real_model DATA [--tasks disfl snips] [--seeds 101 102] [--test 100]
+    python -m benchmarks.demos.real_model DATA [--size 1.7B] [--tasks trec snips] [--methods labeled auto] [--seed 401]
 
-DATA holds the files of `public_tasks`, and gets the model's answers. Three nodes run each method with its defaults, the
-optimizer with those of `Optimize(retrieve=True)`. Random search gets at least the calls of the method that it is
-compared with. Intervals are across tasks, because the seeds of a task share its peculiarities.
-Needs torch, safetensors and tokenizers<1, and several CPU-minutes for each task and seed.
+Every method calls the model through a chat API that constrains nothing, and returns a DSPy program. A call that fails
+scores 0. DATA holds the files of `public_tasks`, and gets the model's responses, so a second run resumes the first.
+Needs torch, safetensors and tokenizers<1, and one to two hours of CPU for each task.
 """
 
 from __future__ import annotations
 
 import argparse
 import asyncio
+import contextlib
+import io
 import json
+import logging
 import math
 import os
 import tempfile
-from collections.abc import AsyncIterator
-from contextlib import AsyncExitStack, asynccontextmanager, closing
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from pathlib import Path
 from statistics import fmean, stdev
-from types import ModuleType
+
+import dspy
 
 import meshnode
-from benchmarks.demos import baselines, label_app
-from benchmarks.demos.public_tasks import TASKS, TEST, Problem, sample
-from benchmarks.demos.small_model import SmallModel
+from benchmarks.demos import task_app
+from benchmarks.demos.public_tasks import INSTRUCTIONS, TEST, Example, Problem, sample
+from benchmarks.demos.small_model import ChatModel, Response
 from meshnode.core.logs import configure_logs
-from meshnode.optimization.pipeline.test import is_worse
+from meshnode.dspy import load
+from meshnode.integrations.dspy.compact_predictor import CompactPredict
+from tests.meshnode.models.stub import RecordedRequest, Stub, Write, whole
 from tests.support.waiting import until
 
-METHODS = ("select", "optimize")
-RIVALS = {"none": "no demos", "set": "a random set", "search": "random search"}
-SEEDS = (101, 102, 103, 104)  # development uses seeds from 0
-T_95 = {1: 12.706, 2: 4.303, 3: 3.182, 4: 2.776, 5: 2.571, 6: 2.447}  # by degrees of freedom
+SEED = 401  # development uses seeds from 0
+VALIDATION = 40  # of DSPy's search, which by default would pay for all 160 examples with each candidate
+NO_ERROR_LIMIT = 10**6  # by default, DSPy gives up after ten responses that do not parse
 TIMEOUT_S = 3600.0
+BATCH_WAIT_S = 0.3
+T_95 = {1: 12.706, 2: 4.303, 3: 3.182}  # by degrees of freedom
+
+Row = dict[str, float]
 
 
-class ModelServer:
-    """Batches the waiting requests that have the same demos."""
+class ChatApi:
+    """Batches the waiting requests that differ only in their last message.
 
-    def __init__(self, model: SmallModel) -> None:
-        self.model, self.problem, self.idle = model, None, asyncio.Lock()
-        self._queue: list[tuple[dict, asyncio.StreamWriter]] = []
+    requests: the body and the prompt tokens of each.
+    """
 
-    async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        if request := await reader.read():
-            self._queue.append((json.loads(request), writer))
-        async with self.idle:
-            if not self._queue:
-                return
-            demos = self._queue[0][0]["demos"]
-            batch = [one for one in self._queue if one[0]["demos"] == demos]
-            self._queue = [one for one in self._queue if one not in batch]
-            answers = await asyncio.to_thread(self.model.answer, self.problem, demos, [one["text"] for one, _ in batch])
-            for (_, waiting), answer in zip(batch, answers, strict=True):
-                waiting.write(answer.encode())
-                waiting.close()
+    def __init__(self, model: ChatModel) -> None:
+        self.requests: list[tuple[bytes, int]] = []
+        self._model = model
+        self._busy = asyncio.Lock()
+        self._waiting: dict[str, list[tuple[str, asyncio.Future[Response]]]] = {}
+
+    async def __call__(self, request: RecordedRequest, write: Write) -> None:
+        *earlier, last = request.json["messages"]
+        key = json.dumps(earlier)
+        future = asyncio.get_running_loop().create_future()
+        self._waiting.setdefault(key, []).append((last["content"], future))
+        await asyncio.sleep(BATCH_WAIT_S)
+        async with self._busy:
+            if not future.done():
+                texts, futures = zip(*self._waiting.pop(key), strict=True)
+                responses = await asyncio.to_thread(self._model.respond, earlier, texts)
+                for one, response in zip(futures, responses, strict=True):
+                    one.set_result(response)
+        text, prompt_tokens, completion_tokens = future.result()
+        self.requests.append((request.body, prompt_tokens))
+        choice = {"index": 0, "message": {"role": "assistant", "content": text}, "finish_reason": "stop"}
+        usage = {"prompt_tokens": prompt_tokens, "completion_tokens": completion_tokens}
+        usage["total_tokens"] = prompt_tokens + completion_tokens
+        body = {"id": "chat", "object": "chat.completion", "model": "local", "choices": [choice], "usage": usage}
+        await whole(200, body)(request, write)
 
 
-@asynccontextmanager
-async def serving(server: ModelServer) -> AsyncIterator[None]:
-    """Serve the model to `label_app`, in this process and in the workers that it starts later."""
-    with tempfile.TemporaryDirectory() as folder:
-        os.environ[label_app.SOCKET] = f"{folder}/model"
-        with closing(await asyncio.start_unix_server(server.serve, f"{folder}/model", backlog=4096)):
-            yield
-
-
-@asynccontextmanager
-async def three_nodes(module: ModuleType = label_app) -> AsyncIterator[meshnode.Node]:
-    """Run a module's app on three nodes, and yield the first."""
-    async with AsyncExitStack() as stack:
+@contextlib.asynccontextmanager
+async def three_nodes() -> AsyncIterator[meshnode.Node]:
+    """Run the task's app on three nodes, and yield the first."""
+    async with contextlib.AsyncExitStack() as stack:
         folder = stack.enter_context(tempfile.TemporaryDirectory())
         os.environ["MESHNODE_RUNS"] = f"sqlite:///{folder}/runs.db"
         nodes: list[meshnode.Node] = []
         for name in "abc":
             seed = [one.ready["gossip"] for one in nodes[:1]]
             config = meshnode.Config(name=name, port=0, http=False, workers=1, seeds=seed, gossip_profile="wan")
-            nodes.append(await stack.enter_async_context(meshnode.Node(config, app=f"{module.__name__}:app")))
+            nodes.append(await stack.enter_async_context(meshnode.Node(config, app=f"{task_app.__name__}:app")))
         await until(lambda: sum(bool(one.slots) for one in nodes[0].members()) == len(nodes), "the workers")
         yield nodes[0]
 
 
-async def measure(node: meshnode.Node, server: ModelServer, problem: Problem, method: str) -> dict:
-    model, options = server.model, {"seed": problem.seed, "task_timeout_s": TIMEOUT_S}
-    server.problem, model.calls, model.tokens = problem, 0, 0
-    if method == "select":
-        chosen = await node.demos.select("label", problem.train, **options)
-        assert chosen.decided == "mesh", chosen.reason
-        state, winner = {"demos": chosen.demos}, "fixed set"
-    else:
-        found = await node.optimize("label", problem.train, strategy="bootstrap", retrieve=True, **options)
-        state, winner = found.state, next(kind for kind, one in found.kinds.items() if one.trial == found.best)
-        if is_worse(found.held_out):  # `Optimize` then keeps the base
-            state, winner = {}, "base"
-    async with server.idle:
-        row = {"winner": winner, "calls": model.calls, "tokens": model.tokens}
-    tested = await node.evaluate("label", problem.test, state=state, task_timeout_s=TIMEOUT_S)
-    assert not tested.failed
-    async with server.idle:
-        row |= {"score": tested.score, "served": (model.tokens - row["tokens"]) / (model.calls - row["calls"])}
-        row["none"] = await asyncio.to_thread(baselines.accuracy, model, problem, [], problem.test)
-        row["set"] = await asyncio.to_thread(baselines.random_set, model, problem)
-        row["search"] = await asyncio.to_thread(baselines.random_search, model, problem, row["calls"])
+def for_dspy(examples: Sequence[Example]) -> list[dspy.Example]:
+    return [dspy.Example(one).with_inputs("text") for one in examples]
+
+
+async def labeled_few_shot(problem: Problem) -> dspy.Predict:
+    return dspy.LabeledFewShot().compile(task_app.program(), trainset=for_dspy(problem.train))
+
+
+async def random_search(problem: Problem) -> dspy.Predict:
+    train = for_dspy(problem.train)
+    # The threads do not change the result. They let the server batch a whole validation set.
+    search = dspy.BootstrapFewShotWithRandomSearch(
+        task_app.all_fields, num_threads=VALIDATION, max_errors=NO_ERROR_LIMIT
+    )
+    return await asyncio.to_thread(
+        search.compile, task_app.program(), trainset=train[VALIDATION:], valset=train[:VALIDATION]
+    )
+
+
+async def select(problem: Problem) -> dspy.Predict:
+    options = {"metric": "all_fields", "seed": problem.seed, "task_timeout_s": TIMEOUT_S}
+    async with three_nodes() as node:
+        chosen = await node.demos.select("task", problem.train, k="auto", prompt="auto", **options)
+    assert chosen.decided == "mesh", chosen.reason
+    return load(task_app.program(), chosen.state)
+
+
+METHODS: dict[str, Callable[[Problem], Awaitable[dspy.Predict]]] = {
+    "labeled": labeled_few_shot,
+    "search": random_search,
+    "auto": select,
+}
+
+
+async def measure(api: ChatApi, problem: Problem, method: str) -> Row:
+    """Return the test score, the calls and prompt tokens of the search, and the prompt tokens of each later call."""
+    api.requests.clear()
+    evaluate = dspy.Evaluate(
+        devset=for_dspy(problem.test), metric=task_app.all_fields, num_threads=TEST, max_errors=NO_ERROR_LIMIT
+    )
+    with contextlib.redirect_stdout(io.StringIO()), contextlib.redirect_stderr(io.StringIO()):
+        program = await METHODS[method](problem)
+        paid = api.requests if method == "auto" else set(api.requests)  # DSPy would cache its repeated requests
+        row: Row = {"demos": len(program.demos), "calls": len(paid), "tokens": sum(tokens for _, tokens in paid)}
+        api.requests.clear()
+        row["is_compact"] = isinstance(program, CompactPredict)
+        row["score"] = (await asyncio.to_thread(evaluate, program)).score
+    row["served"] = sum(tokens for _, tokens in set(api.requests)) / TEST
     print(problem.task, problem.seed, method, json.dumps(row), flush=True)
     return row
 
 
-def paired(differences: list[float]) -> str:
-    """Format a mean difference with its 95 % interval, and count its losses."""
-    margin = T_95[len(differences) - 1] * stdev(differences) / math.sqrt(len(differences))
-    return f"{fmean(differences):+.1f} ± {margin:.1f}, loses {sum(one < -0.01 for one in differences)}"
+def report(rows: dict[str, list[Row]]) -> None:
+    """Print each method's means, and the paired lead of `auto` with its 95 % interval across the tasks."""
+    for method, own in rows.items():
+        print(f"{method}:", ", ".join(f"{name} {fmean(row[name] for row in own):.1f}" for name in own[0]))
+        if method != "auto" and "auto" in rows and len(own) > 1:
+            leads = [ours["score"] - theirs["score"] for ours, theirs in zip(rows["auto"], own, strict=True)]
+            margin = T_95[len(leads) - 1] * stdev(leads) / math.sqrt(len(leads))
+            print(f"  lead of auto: {fmean(leads):+.1f} ± {margin:.1f}")
 
 
-def means(rows_by_task: dict[str, list[dict]], name: str) -> dict[str, float]:
-    """Average a column over the seeds of each task."""
-    return {task: fmean(row[name] for row in rows) for task, rows in rows_by_task.items()}
-
-
-def cells(by_task: dict[str, float]) -> str:
-    listed = ", ".join(f"{task} {value:.1f}" for task, value in by_task.items())
-    return f"{listed}; mean {fmean(by_task.values()):.1f}"
-
-
-def report(method: str, rows_by_task: dict[str, list[dict]]) -> None:
-    """Print each task's means over its seeds, and the paired differences across the tasks."""
-    for name in ("score", *RIVALS, "calls", "tokens", "served"):
-        print(f"{method}, {RIVALS.get(name, name)}: {cells(means(rows_by_task, name))}")
-    for rival, title in RIVALS.items() if len(rows_by_task) > 1 else ():
-        gains = [fmean(row["score"] - row[rival] for row in rows) for rows in rows_by_task.values()]
-        print(f"{method} over {title}: {paired(gains)}")
-
-
-async def run(data: Path, tasks: list[str], seeds: list[int], test: int) -> None:
-    server = ModelServer(SmallModel(data / "answers.db"))
-    problems = [sample(data, task, seed, server.model.token_of) for seed in seeds for task in tasks]
-    rows: dict[str, dict[str, list[dict]]] = {method: {task: [] for task in tasks} for method in METHODS}
-    async with serving(server), three_nodes() as node:
-        for problem in (one._replace(test=one.test[:test]) for one in problems):
-            for method in METHODS:
-                rows[method][problem.task].append(await measure(node, server, problem, method))
-    for method in METHODS:
-        report(method, rows[method])
+async def run(data: Path, size: str, problems: Sequence[Problem], methods: Sequence[str]) -> None:
+    api = ChatApi(ChatModel(data, size))
+    rows: dict[str, list[Row]] = {method: [] for method in methods}
+    async with Stub(api) as server:
+        os.environ[task_app.BASE] = server.base
+        dspy.configure(lm=task_app.model())
+        for problem in problems:
+            os.environ[task_app.TASK] = json.dumps([INSTRUCTIONS[problem.task], problem.labels])
+            for method in methods:
+                rows[method].append(await measure(api, problem, method))
+    report(rows)
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("data", type=Path)
-    parser.add_argument("--tasks", nargs="+", choices=TASKS, default=TASKS)
-    parser.add_argument("--test", type=int, default=TEST, help="test examples to use")
-    parser.add_argument("--seeds", nargs="+", type=int, default=SEEDS)
+    parser.add_argument("--size", choices=("135M", "360M", "1.7B"), default="360M")
+    parser.add_argument("--tasks", nargs="+", choices=INSTRUCTIONS, default=list(INSTRUCTIONS))
+    parser.add_argument("--methods", nargs="+", choices=METHODS, default=list(METHODS))
+    parser.add_argument("--seed", type=int, default=SEED)
     options = parser.parse_args()
     configure_logs("error")
-    asyncio.run(run(options.data, options.tasks, options.seeds, options.test))
+    logging.getLogger("dspy").setLevel(logging.CRITICAL)
+    problems = [sample(options.data, task, options.seed) for task in options.tasks]
+    asyncio.run(run(options.data, options.size, problems, options.methods))
 
 
 if __name__ == "__main__":

@@ -1,7 +1,7 @@
-"""SmolLM2 with a few-shot prompt, fast enough for one CPU core. Needs torch, safetensors and tokenizers<1.
+"""SmolLM2 as a chat model, fast enough for one CPU core. Needs torch, safetensors and tokenizers<1.
 
-A model server would compute each prompt on its own. Here the prompts of a batch form a tree of tokens, so that a shared
-prefix is computed once. Answers are saved for each model, so a benchmark can be resumed.
+Decoding is greedy and unconstrained. Conversations that differ only in their last message run as a batch, and their
+common prefix is computed once. Responses are saved, so a benchmark can be resumed.
 """
 
 from __future__ import annotations
@@ -9,9 +9,10 @@ from __future__ import annotations
 import hashlib
 import json
 import sqlite3
-from collections.abc import Sequence
-from functools import lru_cache
+from collections.abc import Mapping, Sequence
+from itertools import accumulate
 from pathlib import Path
+from typing import NamedTuple
 
 import torch
 from huggingface_hub import snapshot_download
@@ -19,18 +20,20 @@ from safetensors.torch import load_file
 from tokenizers import Tokenizer
 from torch.nn import functional
 
-from benchmarks.demos.public_tasks import Example, Problem
+BATCH = 40
+CACHE_BYTES = 2 << 30  # of recent prefixes
+MAX_OUTPUT_TOKENS = 48
+PART_TOKENS = 512  # a prompt is computed in parts that fit in the CPU's cache
+ROWS_PER_STEP = 16  # a step with fewer rows is no faster, so a small batch fills it with guessed tokens
 
-MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
-BATCH = 32
-CACHED_PREFIXES = 96
-SPARE_TOKENS = 512  # in a cache, which each step of writing would otherwise copy
-MAX_ANSWER_TOKENS = 20
-MAX_CHAT_TOKENS = 40
+Tokens = list[int]
+Cache = list[torch.Tensor]  # for each layer: keys and values, then the batch, the heads, the tokens and the width
 
-Tokens = tuple[int, ...]
-Cache = list[tuple[torch.Tensor, torch.Tensor]]  # the keys and values of each layer
-Tree = dict[Tokens, list[int]]  # the positions of each continuation's tokens in a cache
+
+class Response(NamedTuple):
+    text: str
+    prompt_tokens: int
+    completion_tokens: int
 
 
 class Llama:
@@ -39,196 +42,170 @@ class Llama:
     def __init__(self, folder: Path) -> None:
         torch.set_num_threads(1)
         config = json.loads((folder / "config.json").read_text())
-        self._dtype = torch.bfloat16 if torch.cpu._is_avx512_bf16_supported() else torch.float32
         self._weights = load_file(folder / "model.safetensors")
-        self.embeddings = self._weights["model.embed_tokens.weight"].float()
-        self._output = torch.ops.mkldnn._reorder_linear_weight(self.embeddings.to(self._dtype), 128)
-        self._heads, self._kv_heads = config["num_attention_heads"], config["num_key_value_heads"]
-        self._width, self._epsilon = config["hidden_size"] // self._heads, config["rms_norm_eps"]
+        self._embeddings = self._weights["model.embed_tokens.weight"].float()
+        self._output = torch.ops.mkldnn._reorder_linear_weight(self._embeddings, 128)
+        self._heads = config["num_attention_heads"]
+        self._kv_heads = config["num_key_value_heads"]
+        self._width = config["hidden_size"] // self._heads
+        self._epsilon = config["rms_norm_eps"]
         self._frequencies = config["rope_theta"] ** -(torch.arange(0, self._width, 2) / self._width)
         self._layers = [self._layer(f"model.layers.{number}.") for number in range(config["num_hidden_layers"])]
 
     def _layer(self, prefix: str) -> list[torch.Tensor]:
         def fused(*names: str) -> torch.Tensor:
             matrix = torch.cat([self._weights[f"{prefix}{name}_proj.weight"] for name in names])
-            return torch.ops.mkldnn._reorder_linear_weight(matrix.to(self._dtype), 128)
+            return torch.ops.mkldnn._reorder_linear_weight(matrix.float(), 128)
 
         norms = [self._weights[f"{prefix}{name}_layernorm.weight"].float() for name in ("input", "post_attention")]
         attention = [fused("self_attn.q", "self_attn.k", "self_attn.v"), fused("self_attn.o")]
         return [*norms, *attention, fused("mlp.gate", "mlp.up"), fused("mlp.down")]
 
-    def _linear(self, rows: torch.Tensor, matrix: torch.Tensor) -> torch.Tensor:
-        return torch.ops.mkldnn._linear_pointwise(rows.to(self._dtype), matrix, None, "none", [], "")
-
     def _norm(self, rows: torch.Tensor, weight: torch.Tensor) -> torch.Tensor:
-        return functional.rms_norm(rows, weight.shape, weight, self._epsilon)
+        return functional.rms_norm(rows, weight.shape, weight.float(), self._epsilon)
 
-    def likeliest(self, hidden: torch.Tensor) -> list[int]:
-        return self._linear(hidden, self._output).argmax(1).tolist()
+    def new_cache(self, batch: int, tokens: int) -> Cache:
+        return [torch.zeros(2, batch, self._kv_heads, tokens, self._width) for _ in self._layers]
 
-    @torch.inference_mode()
-    def extend(self, cache: Cache, branches: Sequence[Tokens], tree: Tree) -> tuple[torch.Tensor, Cache]:
-        """Return the last hidden state of each continuation, and a cache that goes on with the first of them.
+    def likeliest(self, hidden: torch.Tensor) -> Tokens:
+        return _linear(self._norm(hidden, self._weights["model.norm.weight"]), self._output).argmax(1).tolist()
 
-        tree: the continuations that the cache already ends with. It gains the new ones.
+    def extend(self, prefix: Cache, own: Cache, starts: Sequence[int], added: Sequence[Tokens]) -> torch.Tensor:
+        """Write each sequence's added tokens to its own cache, from its start on, and return their hidden states.
+
+        prefix: what precedes all sequences; may be empty.
         """
-        is_continued = bool(tree)
-        known = (cache[0][0].shape[1] if cache else 0) - len(tree)
-        steps = dict.fromkeys(branch[: end + 1] for branch in branches for end in range(len(branch)))
-        paths = [path for path in steps if path not in tree]
-        row_of = {path: row for row, path in enumerate(paths)}
-        visible = torch.arange(known + len(tree) + len(paths)).repeat(len(paths), 1) < known
-        for path, row in row_of.items():
-            tree[path] = [*tree.get(path[:-1], ()), known + len(tree)]
-            visible[row, tree[path]] = True
-        angles = torch.tensor([known + len(path) - 1 for path in paths])[:, None] * self._frequencies
-        cos, sin = angles.cos().repeat(1, 2), torch.cat([-angles.sin(), angles.sin()], 1)
-        hidden, extended = self.embeddings[[path[-1] for path in paths]], []
+        sequence = torch.tensor([number for number, tokens in enumerate(added) for _ in tokens])
+        step = torch.cat([torch.arange(len(tokens)) for tokens in added])
+        offset = torch.tensor(starts)[sequence] + step
+        angles = (offset + (prefix[0].shape[3] if prefix else 0))[:, None, None] * self._frequencies
+        cos = angles.cos().repeat(1, 1, 2)
+        sin = torch.cat([-angles.sin(), angles.sin()], 2)
+        steps = int(step.max()) + 1
+        length = int(offset.max()) + 1
+        is_hidden = torch.arange(length) > (torch.tensor(starts)[:, None] + torch.arange(steps))[:, None, :, None]
+        mask = torch.zeros(is_hidden.shape).masked_fill(is_hidden, -torch.inf)
+        padded = torch.zeros(len(added), self._heads, steps, self._width)
+        hidden = self._embeddings[[token for tokens in added for token in tokens]]
         for number, (first_norm, second_norm, qkv, output, gate_up, down) in enumerate(self._layers):
-            heads = self._linear(self._norm(hidden, first_norm), qkv).view(len(paths), -1, self._width).transpose(0, 1)
-            rotated, values = heads.split([self._heads + self._kv_heads, self._kv_heads])
-            rotated = (rotated * cos + rotated.roll(self._width // 2, 2) * sin).to(self._dtype)
-            queries, keys = rotated.split([self._heads, self._kv_heads])
-            if cache:
-                keys = _appended(cache[number][0], keys, is_own=is_continued)
-                values = _appended(cache[number][1], values, is_own=is_continued)
-            extended.append((keys, values))
-            mixed = functional.scaled_dot_product_attention(
-                queries[None], keys[None], values[None], visible, enable_gqa=True
-            )
-            hidden += self._linear(mixed[0].transpose(0, 1).flatten(1), output)
-            gate, up = self._linear(self._norm(hidden, second_norm), gate_up).chunk(2, 1)
-            hidden += self._linear(functional.silu(gate) * up, down)
-        ends = hidden[[row_of[branch] for branch in branches]]
-        return self._norm(ends, self._weights["model.norm.weight"].float()), extended
+            heads = _linear(self._norm(hidden, first_norm), qkv).view(len(hidden), -1, self._width)
+            rotated, values = heads.split([self._heads + self._kv_heads, self._kv_heads], 1)
+            rotated = rotated * cos + rotated.roll(self._width // 2, 2) * sin
+            queries, keys = rotated.split([self._heads, self._kv_heads], 1)
+            own[number][0][sequence, :, offset] = keys
+            own[number][1][sequence, :, offset] = values
+            padded[sequence, :, step] = queries
+            mixed, log_sum = _attend(padded, own[number][:, :, :, :length], mask)
+            mixed = mixed[sequence, :, step]
+            if prefix:  # the two attentions are weighted by their softmax denominators
+                earlier, earlier_log_sum = _attend(queries.transpose(0, 1)[None], prefix[number], None)
+                weight = torch.sigmoid(earlier_log_sum[0].T - log_sum[sequence, :, step])
+                mixed = mixed.lerp(earlier[0].transpose(0, 1), weight[:, :, None])
+            hidden += _linear(mixed.flatten(1), output)
+            gate, up = _linear(self._norm(hidden, second_norm), gate_up).chunk(2, 1)
+            hidden += _linear(functional.silu(gate) * up, down)
+        return hidden
 
 
-class SmallModel:
-    """Gives each text its likeliest label, or without labels a greedily decoded line.
+class ChatModel:
+    """Responds to conversations in the model's chat template. size: such as "360M"."""
 
-    calls, tokens: the prompts so far, and their tokens.
-    """
+    def __init__(self, folder: Path, size: str) -> None:
+        name = f"HuggingFaceTB/SmolLM2-{size}-Instruct"
+        files = Path(snapshot_download(name, allow_patterns=["*.json", "model.safetensors"]))
+        self._tokenizer = Tokenizer.from_file(str(files / "tokenizer.json"))
+        self._end = self._tokenizer.token_to_id("<|im_end|>")
+        self._network = Llama(files)
+        self._prefixes: list[tuple[Tokens, Cache]] = []
+        path = folder / f"responses-{size}.db"
+        self._saved = sqlite3.connect(path, isolation_level=None, check_same_thread=False, timeout=60)
+        self._saved.execute("CREATE TABLE IF NOT EXISTS responses (prompt PRIMARY KEY, text, tokens)")
 
-    draft_tokens = 4
-
-    def __init__(self, answers: Path, name: str = MODEL) -> None:
-        self._name = name
-        folder = Path(snapshot_download(name, allow_patterns=["*.json", "model.safetensors"]))
-        tokenizer = Tokenizer.from_file(str(folder / "tokenizer.json"))
-        self._encode = lru_cache(20_000)(lambda text: tuple(tokenizer.encode(text).ids))
-        self._decode = tokenizer.decode
-        self._network = Llama(folder)
-        self._caches: dict[Tokens, Cache] = {}
-        self._saved = sqlite3.connect(answers, isolation_level=None, check_same_thread=False, timeout=60)
-        self._saved.execute("PRAGMA journal_mode = WAL")
-        self._saved.execute("PRAGMA synchronous = OFF")
-        self._saved.execute("CREATE TABLE IF NOT EXISTS answers (prompt PRIMARY KEY, label)")
-        self.calls = self.tokens = 0
-
-    def token_of(self, label: str) -> int:
-        return self._encode(f" {label}")[0]
-
-    def answer(self, problem: Problem, demos: Sequence[Example], texts: Sequence[str]) -> list[str]:
-        prefix = self._encode(
-            f"{problem.instruction}\n\n" + "".join(f"{demo['text']} => {demo['answer']}\n" for demo in demos)
-        )
-        return self._respond(prefix, [f"{text} =>" for text in texts], problem.labels)
-
-    def _respond(self, prefix: Tokens, endings: Sequence[str], labels: Sequence[str]) -> list[str]:
-        prompts = [prefix + self._encode(ending) for ending in endings]
-        self.calls += len(prompts)
-        self.tokens += sum(map(len, prompts))
-        missing = sorted({prompt for prompt in prompts if self._lookup(prompt) is None})
+    def respond(self, earlier: Sequence[Mapping[str, str]], last: Sequence[str]) -> list[Response]:
+        """Respond to each last message, after the same earlier ones."""
+        turns = "".join(f"<|im_start|>{one['role']}\n{one['content']}<|im_end|>\n" for one in earlier)
+        prefix = self._encode(f"{turns}<|im_start|>user")
+        endings = [self._encode(f"\n{text}<|im_end|>\n<|im_start|>assistant\n") for text in last]
+        missing = [ending for ending in endings if self._lookup(prefix + ending) is None]
         for start in range(0, len(missing), BATCH):
             batch = missing[start : start + BATCH]
-            for prompt, answer in zip(batch, self._complete(prefix, batch, labels), strict=True):
-                self._saved.execute("INSERT OR IGNORE INTO answers VALUES (?, ?)", (self._key(prompt), answer))
-        return [self._lookup(prompt) for prompt in prompts]
+            for ending, written in zip(batch, self._write(prefix, batch), strict=True):
+                row = (_key(prefix + ending), self._tokenizer.decode(written), len(written))
+                self._saved.execute("INSERT OR IGNORE INTO responses VALUES (?, ?, ?)", row)
+        return [self._lookup(prefix + ending) for ending in endings]
 
-    def _complete(self, prefix: Tokens, prompts: Sequence[Tokens], labels: Sequence[str]) -> list[str]:
-        """Run prompts on the cache that shares the most tokens with their prefix."""
-        shared, nearest = max(((_common(prefix, one), one) for one in self._caches), default=(0, ()))
-        branches, tree = [prompt[shared:] for prompt in prompts], {}
-        hidden, cache = self._network.extend(_first(shared, self._caches.get(nearest, [])), branches, tree)
-        self._caches.pop(prefix, None)
-        self._caches[prefix] = _first(len(prefix), cache)
-        if len(self._caches) > CACHED_PREFIXES:
-            del self._caches[next(iter(self._caches))]
-        if not labels:
-            return self._write(hidden, cache, branches, tree)
-        logits = hidden @ self._network.embeddings[list(map(self.token_of, labels))].T
-        return [labels[best] for best in logits.argmax(1).tolist()]
+    def _encode(self, text: str) -> Tokens:
+        return self._tokenizer.encode(text).ids
 
-    def _write(self, hidden: torch.Tensor, cache: Cache, branches: Sequence[Tokens], tree: Tree) -> list[str]:
-        """Continue each branch greedily until a line break, a special token or the length limit.
+    def _lookup(self, prompt: Tokens) -> Response | None:
+        row = self._saved.execute("SELECT text, tokens FROM responses WHERE prompt = ?", (_key(prompt),)).fetchone()
+        return row and Response(row[0], len(prompt), row[1])
 
-        Each step also tries the tokens that follow in the input (prompt lookup decoding), which saves steps.
-        """
-        written: dict[Tokens, Tokens] = dict.fromkeys(branches, ())
-        tried = list(branches)
-        while True:
-            following = dict(zip(tried, self._network.likeliest(hidden), strict=True))
-            for one in branches:
-                while one + written[one] in following and not self._has_ended(written[one]):
-                    written[one] += (following[one + written[one]],)
-            if not (branches := [one for one in branches if not self._has_ended(written[one])]):
-                return list(map(self._text, written.values()))
-            drafts = {one + written[one]: _after(written[one][-1], one[-MAX_ANSWER_TOKENS:-1]) for one in branches}
-            tried = [path + draft[:end] for path, draft in drafts.items() for end in range(self.draft_tokens + 1)]
-            hidden, cache = self._network.extend(cache, tried, tree)
+    def _cache_of(self, prefix: Tokens) -> Cache:
+        """Compute a prefix, from the recent one that shares the most tokens with it."""
+        matches = ((_common_length(prefix, tokens), cache) for tokens, cache in self._prefixes)
+        shared, nearest = max(matches, key=lambda match: match[0], default=(0, []))
+        cache = [layer[:, :, :, :shared] for layer in nearest] if shared else []
+        for start in range(shared, len(prefix), PART_TOKENS):
+            part = prefix[start : start + PART_TOKENS]
+            rest = self._network.new_cache(1, len(part))
+            self._network.extend(cache, rest, [0], [part])
+            cache = [torch.cat(layers, 3) for layers in zip(cache, rest, strict=True)] if cache else rest
+        others = [one for one in self._prefixes if one[0] != prefix]
+        sizes = accumulate(sum(layer.nbytes for layer in layers) for _, layers in others)
+        self._prefixes = [(prefix, cache), *others[: sum(size <= CACHE_BYTES for size in sizes)]]
+        return cache
 
-    def _text(self, written: Tokens) -> str:
-        return self._decode(written).partition("\n")[0].strip()
-
-    def _has_ended(self, written: Tokens) -> bool:
-        last = self._decode(written[-1:])
-        return bool(written) and (not last or "\n" in last or len(written) == MAX_ANSWER_TOKENS)
-
-    def _lookup(self, prompt: Tokens) -> str | None:
-        row = self._saved.execute("SELECT label FROM answers WHERE prompt = ?", (self._key(prompt),)).fetchone()
-        return row and row[0]
-
-    def _key(self, prompt: Tokens) -> bytes:
-        return hashlib.sha256(repr((self._name, prompt)).encode()).digest()
-
-
-class ChatModel(SmallModel):
-    """Responds to a conversation in the model's chat template, greedily and without constraints."""
-
-    draft_tokens = 0
-
-    def answer(self, _problem: Problem, demos: Sequence[Example], texts: Sequence[str]) -> list[str]:
-        """demos: the earlier messages. texts: the last one of each conversation."""
-        turns = "".join(f"<|im_start|>{one['role']}\n{one['content']}<|im_end|>\n" for one in demos)
-        endings = [f"<|im_start|>user\n{text}<|im_end|>\n<|im_start|>assistant\n" for text in texts]
-        return self._respond(self._encode(turns), endings, ())
-
-    def _text(self, written: Tokens) -> str:
-        return self._decode(written)
+    @torch.inference_mode()
+    def _write(self, prefix: Tokens, endings: Sequence[Tokens]) -> list[Tokens]:
+        """Continue each ending. A step also verifies tokens guessed from the prompt (prompt lookup decoding)."""
+        shared = self._cache_of(prefix)
+        own = self._network.new_cache(len(endings), max(map(len, endings)) + MAX_OUTPUT_TOKENS + ROWS_PER_STEP)
+        count = max(1, PART_TOKENS // max(map(len, endings)))
+        last_states = []
+        for start in range(0, len(endings), count):
+            part = endings[start : start + count]
+            hidden = self._network.extend(shared, [one[:, start : start + count] for one in own], [0] * len(part), part)
+            last_states += [hidden[end - 1] for end in accumulate(map(len, part))]
+        written = [[token] for token in self._network.likeliest(torch.stack(last_states))]
+        while active := [number for number, tokens in enumerate(written) if not self._has_ended(tokens)]:
+            starts = [len(ending) + len(tokens) - 1 for ending, tokens in zip(endings, written, strict=True)]
+            added: list[Tokens] = [[] for _ in endings]
+            for number in active:
+                guess = _continuation(prefix + endings[number] + written[number], ROWS_PER_STEP // len(active))
+                added[number] = [written[number][-1], *guess]
+            following = iter(self._network.likeliest(self._network.extend(shared, own, starts, added)))
+            for tokens, tried in zip(written, added, strict=True):
+                for given, token in [(one, next(following)) for one in tried]:
+                    if given != tokens[-1] or self._has_ended(tokens):
+                        break
+                    tokens.append(token)
+        return written
 
     def _has_ended(self, written: Tokens) -> bool:
-        return bool(written) and (not self._decode(written[-1:]) or len(written) == MAX_CHAT_TOKENS)
+        return written[-1] == self._end or len(written) == MAX_OUTPUT_TOKENS
 
 
-def _appended(old: torch.Tensor, new: torch.Tensor, *, is_own: bool) -> torch.Tensor:
-    """Concatenate along the tokens. is_own: no other cache goes on after `old`, so its spare room may be used."""
-    heads, length, width = old.shape
-    size = length + new.shape[1]
-    if is_own and old.stride(1) == width and size * width <= old.stride(0):
-        whole = old.as_strided((heads, size, width), old.stride())
-        whole[:, length:] = new
-        return whole
-    return torch.cat([old, new, old.new_empty(heads, SPARE_TOKENS, width)], 1)[:, :size]
+def _linear(rows: torch.Tensor, matrix: torch.Tensor) -> torch.Tensor:
+    return torch.ops.mkldnn._linear_pointwise(rows, matrix, None, "none", [], "")
 
 
-def _first(tokens: int, cache: Cache) -> Cache:
-    return [(keys[:, :tokens], values[:, :tokens]) for keys, values in cache]
+def _attend(queries: torch.Tensor, cached: torch.Tensor, mask: torch.Tensor | None) -> tuple[torch.Tensor, ...]:
+    """Return the attention's result, and the logarithm of its softmax denominator."""
+    return torch.ops.aten._scaled_dot_product_flash_attention_for_cpu(queries, *cached, attn_mask=mask)
 
 
-def _after(token: int, tokens: Tokens) -> Tokens:
-    """Return the tokens after the last occurrence of one."""
-    return tokens[len(tokens) - tokens[::-1].index(token) :] if token in tokens else ()
+def _continuation(tokens: Tokens, count: int) -> Tokens:
+    """Return what followed the last three tokens when they last occurred."""
+    for end in range(len(tokens) - 1, 2, -1) if count else ():
+        if tokens[end - 3 : end] == tokens[-3:]:
+            return tokens[end : end + count]
+    return []
 
 
-def _common(one: Tokens, other: Tokens) -> int:
+def _common_length(one: Tokens, other: Tokens) -> int:
     return next((at for at, (a, b) in enumerate(zip(one, other, strict=False)) if a != b), min(len(one), len(other)))
+
+
+def _key(prompt: Tokens) -> bytes:
+    return hashlib.sha256(repr(prompt).encode()).digest()
