@@ -25,6 +25,7 @@ from meshnode.errors import InvalidInput
 from meshnode.evaluation.state_edits import FileNotes, differing_aspects, prompt_digests
 from meshnode.programs.adapters import adapter_for
 from meshnode.programs.dspy_state import predictors_in
+from meshnode.programs.prompt_format import PROMPT, in_format, state_of_sequence
 
 SELECTION = "meshnode_selection"  # in the metadata of a file from `demos select`
 OPTIMIZATION = "meshnode_optimization"  # in that of a DSPy program's file from `optimize`
@@ -45,7 +46,7 @@ def state_as_json(given: Any) -> bytes:
         return to_json(_notes(content).base)
     if _is_selection(content):
         notes = _notes_in(content, SELECTION) or _notes(content)
-        state = {**notes.base, "demos": _selected_demos(content, data)}
+        state = notes.base | _selected(content, data)
     elif (found := _notes_in(content, OPTIMIZATION)) is not None:
         notes = found
         state = {name: value for name, value in content.items() if name not in notes.added} | notes.base
@@ -130,11 +131,12 @@ def _is_selection(state: Mapping[str, Any]) -> bool:
     return is_marked or state.keys() >= _PROOF_KEYS or state.keys() >= _SELECTION_KEYS
 
 
-def _selected_demos(selection: Mapping[str, Any], data: bytes) -> Any:
+def _selected(selection: Mapping[str, Any], data: bytes) -> dict[str, Any]:
+    """Return the demos and the format of a selection's file, its JSON, or its bare proof."""
     if "demos" in selection:
-        return selection["demos"]
+        return in_format({"demos": selection["demos"]}, selection.get(PROMPT) or selection.get("prompt"))
     try:  # earlier releases wrote only the proof
-        return [fields_of(one.demo) for one in check_proof(from_json(data, Proof), verify)]
+        return state_of_sequence([fields_of(one.demo) for one in check_proof(from_json(data, Proof), verify)])
     except (ValueError, *UNDECODABLE) as error:
         raise InvalidInput(f"the state is an invalid proof of demo selection: {error}") from None
 

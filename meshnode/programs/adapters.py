@@ -19,7 +19,7 @@ class Predictor(msgspec.Struct, frozen=True, omit_defaults=True):
 
     model: its name; empty if unknown. prompt_characters: the length of its instructions and field descriptions.
     has_types: a field has another type than text. choices: the values of each output that allows only some, as text.
-    floats: the outputs that are declared as `float`.
+    floats: the outputs that are declared as `float`. why_not_compact: empty if its prompt can be compact.
     """
 
     name: str
@@ -30,6 +30,7 @@ class Predictor(msgspec.Struct, frozen=True, omit_defaults=True):
     has_types: bool = False
     choices: dict[str, list[str]] = {}
     floats: list[str] = []
+    why_not_compact: str = ""
 
 
 class ProgramAdapter(Protocol):

@@ -14,12 +14,13 @@ import msgspec
 from meshnode.core.text.media import with_media_named
 from meshnode.programs.adapters import Predictor
 from meshnode.programs.nearest_demos import is_retrieval
+from meshnode.programs.prompt_format import COMPACT, PROMPT
 from meshnode.programs.state_validation import MODEL
 
 AUGMENTED = "augmented"  # DSPy's mark of a demo that the program has generated
 BARE = "self"  # the name of a program that is itself a predictor; its state is not nested under that name
 CODED = "\0"  # starts a value that only meshnode can read; see `meshnode.integrations.dspy.demos`
-SEARCHED_KEYS = frozenset({"demos", "instructions", "variables", MODEL})  # any others are in DSPy's format
+SEARCHED_KEYS = frozenset({"demos", "instructions", "variables", MODEL, PROMPT})  # any others are in DSPy's format
 
 
 class SavedProgram(msgspec.Struct, frozen=True):
@@ -81,6 +82,8 @@ def for_dspy(saved: SavedProgram, state: Mapping[str, Any]) -> dict[str, Any] | 
     texts = dict.fromkeys(parts, texts) if isinstance(texts, str) else texts
     if not parts or is_retrieval(state.get("demos")) or texts.keys() - parts.keys():
         return None
+    if COMPACT in (state.get(PROMPT) or part.get(PROMPT) for part in parts.values()):
+        return None
     if MODEL in state and models.keys() != parts.keys():  # DSPy saves nothing of a compiled submodule
         return None
     if "demos" in state:
@@ -92,4 +95,7 @@ def for_dspy(saved: SavedProgram, state: Mapping[str, Any]) -> dict[str, Any] | 
         parts[name]["signature"] = {**parts[name]["signature"], "instructions": text}
     for name, lm in models.items():
         parts[name]["lm"] = lm
-    return {**saved.state, **parts.pop(BARE, {}), **parts}
+    for part in parts.values():
+        part.pop(PROMPT, None)
+    others = {name: value for name, value in saved.state.items() if name != PROMPT}
+    return {**others, **parts.pop(BARE, {}), **parts}

@@ -8,6 +8,7 @@
     predictions          a prediction's plain fields, and its objects for a metric
     structure            a program's named predictors and structure digest
     state                serializes demos, instructions and field descriptions; rejects anything else
+    compact_predictor    gives a predictor its own prompt format; compact_adapter writes it, compact_stream streams it
     program_attributes   changes to a program's other attributes
     settings             serializes DSPy's settings
     lm_serialization     serializes model names and sampling settings, never endpoints or API keys

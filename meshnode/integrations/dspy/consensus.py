@@ -26,6 +26,7 @@ from meshnode.errors import InvalidInput, MeshError, RemoteError
 from meshnode.evaluation import metrics
 from meshnode.evaluation.dataset import as_mapping
 from meshnode.evaluation.scheduler.eligible_nodes import can_run
+from meshnode.integrations.dspy.compact_predictor import set_format
 from meshnode.integrations.dspy.demos import show
 from meshnode.integrations.dspy.internals import mark_compiled
 from meshnode.integrations.dspy.proxy import local, program_of
@@ -70,7 +71,7 @@ class DemoConsensus(Teleprompter):
     deadline_s: the time limit for `compile`, including the local fallback; None allows all runs.
     runs: the maximum number of scoring runs per node; fewer are faster but noisier.
     on_progress: called with each progress update, on the node's thread.
-    options: see `meshnode.optimization.demos.SelectOptions`.
+    options: such as `prompt`; see `meshnode.optimization.demos.SelectOptions`.
 
     These are as in `dspy.BootstrapFewShotWithRandomSearch`, whose other arguments are refused with a remedy.
     teacher_settings: `dict(lm=…)`, the model whose runs become demos. The mesh or `@app.lm` must have it.
@@ -164,6 +165,8 @@ class DemoConsensus(Teleprompter):
         compiled = student.deepcopy()
         if not chosen.kept_base and (chosen.decided == "mesh" or chosen.demos or chosen.sizes):
             show(compiled, chosen.demos, classes_of(compiled))
+            if chosen.prompt is not None:
+                set_format(compiled, chosen.prompt)
         compiled.demo_selection = self.selection = chosen
         mark_compiled(compiled)
         return compiled
@@ -184,7 +187,7 @@ class DemoConsensus(Teleprompter):
             base = msgspec.json.decode(states.of_student())
             pack(data)
         except MeshError as error:
-            if teaching is not None or len(sets) > 1:
+            if teaching is not None or len(sets) > 1 or self._options.get("prompt"):
                 raise InvalidInput(f"{error}; to search in this process, {USE_OPTIMIZE}") from None
             return self._select_locally(student, sets["train"], str(error))
         options: dict[str, Any] = {**self._options, **data, "teacher": teaching}

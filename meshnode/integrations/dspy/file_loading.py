@@ -11,6 +11,7 @@ import dspy
 from meshnode.core.text.json_text import to_json
 from meshnode.errors import ConfigError, InvalidInput
 from meshnode.evaluation.state_loading import state_and_models
+from meshnode.integrations.dspy.compact_predictor import checked_format, set_formats
 from meshnode.integrations.dspy.compiled_state import apply_state
 from meshnode.integrations.dspy.internals import mark_compiled
 from meshnode.integrations.dspy.lm_serialization import CONNECTION, without_connection
@@ -21,19 +22,20 @@ from meshnode.integrations.dspy.structure import held_models, named_predictors
 from meshnode.integrations.dspy_provider import PREFIX, base_of, key_at
 from meshnode.programs.dspy_state import SEARCHED_KEYS, dspy_part, predictors_in
 from meshnode.programs.nearest_demos import is_retrieval
+from meshnode.programs.prompt_format import DEFAULT, PROMPT, unwrapped
 from meshnode.programs.state_validation import MODEL
 
 
-def load(program: Any, path: str | os.PathLike[str], **options: Any) -> Any:
+def load(program: Any, path: str | os.PathLike[str] | Mapping[str, Any], **options: Any) -> Any:
     """Return a copy of a program in the state of a JSON file from `optimize`, `demos select`, `Optimize` or `save`.
 
-    Unlike DSPy's `load`, it also reads retrieved demos, and the files of any release. A model that `optimize` has
-    chosen is called through the mesh if one is connected. A saved model gets the address and key of the program's own
-    or the configured one, if that has the same name or address.
+    Unlike DSPy's `load`, it also reads retrieved demos, compact prompts, and the files of any release. A model that
+    `optimize` has chosen is called through the mesh if one is connected. A saved model gets the address and key of the
+    program's own or the configured one, if that has the same name or address.
 
     Args:
         program: a DSPy module of the shape that the file was written for.
-        path: the file.
+        path: the file, or a result's `state`.
         **options: those of DSPy's `load`.
 
     Raises:
@@ -53,7 +55,8 @@ def load(program: Any, path: str | os.PathLike[str], **options: Any) -> Any:
         try:
             _load_saved(loaded, saved, known, options)
         except KeyError as error:
-            raise InvalidInput(f"{path} has no {error}; load it into the program that it was written for") from None
+            source = "the state" if isinstance(path, Mapping) else path
+            raise InvalidInput(f"{source} has no {error}; load it into the program that it was written for") from None
     retrieval = apply_state(loaded, to_json(rest), known)
     for name, predictor in named_predictors(loaded).items():
         if name in models:
@@ -82,13 +85,17 @@ def _split(state: Mapping[str, Any], program: Any) -> tuple[dict[str, Any], dict
         return {}, dict(state)
     rest = {name: value for name, value in state.items() if name in SEARCHED_KEYS}
     if PROGRAM not in state:  # a bare predictor saves "demos" itself, and a custom `dump_state` any key
-        own = rest.keys() & program.dump_state().keys() - ({"demos"} if is_retrieval(rest.get("demos")) else set())
+        own = rest.keys() & unwrapped(program.dump_state()).keys() - {PROMPT}
+        if is_retrieval(rest.get("demos")):
+            own.discard("demos")
         saved |= {name: rest.pop(name) for name in own}
     return saved, rest
 
 
 def _load_saved(program: Any, saved: dict[str, Any], known: Sequence[Any], options: Mapping[str, Any]) -> None:
+    saved = unwrapped(saved)
     parts = predictors_in(saved)
+    formats = {name: checked_format(part.pop(PROMPT, DEFAULT)) for name, part in parts.items()}
     for name, predictor in program.named_predictors():
         if name in parts:
             parts[name]["signature"] = in_program_order(name, parts[name]["signature"], predictor.signature)
@@ -96,6 +103,7 @@ def _load_saved(program: Any, saved: dict[str, Any], known: Sequence[Any], optio
     for lm in models.values():
         lm.pop("api_key", None)  # DSPy never saves one, but would load it
     program.load_state(saved, **options)
+    set_formats(program, formats)
     warn_of_compiled(program, parts)
     for name, predictor in named_predictors(program).items():
         if name in models and predictor.lm is not None:

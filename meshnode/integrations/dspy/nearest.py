@@ -20,6 +20,7 @@ from meshnode.evaluation.state_loading import state_as_object
 from meshnode.integrations.dspy import demos
 from meshnode.integrations.dspy.structure import classes_of, submodules
 from meshnode.programs.nearest_demos import NearestIndex, Retrieval, may_retrieve, retrieval_in
+from meshnode.programs.prompt_format import unwrapped
 
 #: The key of the program's own state in a saved file. Plain DSPy does not find its predictors there, and so fails.
 PROGRAM = "load_with_meshnode.dspy.load"
@@ -72,7 +73,7 @@ def take_retrieval(data: bytes, module: Any) -> tuple[bytes, Retrieval | None]:
     state = dict(state_as_object(data))
     if (retrieval := retrieval_in(state)) is not None:
         del state["demos"]
-    own = state.pop(PROGRAM, {})
+    own = unwrapped(state.pop(PROGRAM, {}))
     return to_json(({"self": own} if "signature" in own else own) | state), retrieval and _decoded(retrieval, module)
 
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 import copy
 import inspect
 import threading
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from functools import cache
 from types import CodeType
 from typing import Any
@@ -17,6 +17,7 @@ import dspy
 
 from meshnode.errors import InvalidInput
 from meshnode.integrations.dspy.codec import Classes, NotSerializable, decode, encode
+from meshnode.integrations.dspy.compact_predictor import CompactPredict
 from meshnode.integrations.dspy.internals import lm_caches
 from meshnode.programs.isolation.program_copies import register_copied_classes
 from meshnode.programs.isolation.state_diff import GONE, differences, name_of, operation_for, put
@@ -35,11 +36,20 @@ _IN_STATE = _OF_PREDICTORS | {"demos", "signature", "config"}
 def changed_since_built(built: Any, module: Any) -> list[Any]:
     """Return the user's attribute changes since the program was built, excluding its state."""
     try:
-        found = list(differences(built, module, _hidden_from_callers))
+        found = list(_without_formats(differences(built, module, _hidden_from_callers)))
     except RuntimeError as error:  # such as "dictionary changed size during iteration"
         raise NotSerializable(f"a program being modified by another thread ({error})") from None
     # An instance-level forward, as GEPA sets, has already run locally and is our caller.
     return [change for change in found if change[0] not in _WRAPPED]
+
+
+def _without_formats(changes: Iterable[Any]) -> Iterator[Any]:
+    """Replace the change of a predictor's class, which its state holds, by the changes inside the predictor."""
+    for path, was, now in changes:
+        if {type(was), type(now)} == {dspy.Predict, CompactPredict}:
+            yield from (((*path, *inner), *values) for inner, *values in differences(was, now, _hidden_from_callers))
+        else:
+            yield path, was, now
 
 
 def changed_by_run(built: Any, module: Any) -> list[Any]:

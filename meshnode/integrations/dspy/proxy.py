@@ -16,6 +16,7 @@ from meshnode.core.logs import get_logger
 from meshnode.errors import InvalidInput
 from meshnode.evaluation.race_runner import slots_for
 from meshnode.evaluation.state_loading import state_as_json
+from meshnode.integrations.dspy.compact_predictor import LOCAL_CLASS, REMOTE_CLASS_FOR
 from meshnode.integrations.dspy.compiled_state import apply_state
 from meshnode.integrations.dspy.link import Link
 from meshnode.integrations.dspy.nearest import WithNearestDemos
@@ -24,7 +25,6 @@ from meshnode.programs.isolation.copy_on_write_arrays import untouched
 
 log = get_logger("meshnode.dspy")
 
-_LOCAL = "_meshnode_local_class"
 _NAME = "_meshnode_program"
 _SLOTS = "_meshnode_slots"
 _LINK = "_meshnode_link"
@@ -59,13 +59,13 @@ def local(program: Any) -> Any:
     result = program.deepcopy()
     for part in submodules(result):
         if is_remote(part):
-            part.__class__ = getattr(type(part), _LOCAL)
+            part.__class__ = getattr(type(part), LOCAL_CLASS)
     return result
 
 
 def is_remote(program: Any) -> bool:
     """Return whether the program's forward runs on a mesh."""
-    return hasattr(type(program), _LOCAL)
+    return hasattr(type(program), LOCAL_CLASS)
 
 
 def program_of(program: Any) -> str | None:
@@ -113,7 +113,8 @@ def proxied(link: Link, name: str, base: type) -> type:
         "__module__": base.__module__,
         "__qualname__": base.__qualname__,
         "__doc__": base.__doc__,
-        _LOCAL: base,
+        LOCAL_CLASS: base,
+        REMOTE_CLASS_FOR: staticmethod(lambda other: proxied(link, name, other)),
         _NAME: name,
         _LINK: staticmethod(lambda: link),
         _SLOTS: staticmethod(lambda: slots_for(link.mesh, name, {})),

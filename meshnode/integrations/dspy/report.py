@@ -11,6 +11,7 @@ import msgspec
 
 from meshnode.core.logs import get_logger
 from meshnode.core.text.money import dollars
+from meshnode.integrations.dspy.compact_predictor import format_of
 from meshnode.integrations.dspy.nearest import WithNearestDemos
 from meshnode.integrations.dspy.structure import named_predictors
 from meshnode.jobs.startup._meshnode_evaluations import report_result
@@ -18,6 +19,7 @@ from meshnode.optimization.demo_kinds import RETRIEVAL_NOTICE
 from meshnode.optimization.pipeline.report import held_out_pairs
 from meshnode.optimization.results import HeldOut
 from meshnode.optimization.tradeoff import TradeOff
+from meshnode.programs.prompt_format import COMPACT
 
 log = get_logger("meshnode.dspy")
 
@@ -33,6 +35,7 @@ class Report:
         kept_base: that program tested worse, so the result is the base.
         is_base: it is, for any reason.
         model: the name of the chosen LM, if there was a choice.
+        prompt: the chosen format, "compact" or "default"; None if the program has kept its own.
         target: the option of that name.
         meets_target: whether it is met.
         usd_per_1000: the cost of 1,000 calls of the result.
@@ -49,6 +52,7 @@ class Report:
     kept_base: bool = False
     is_base: bool = False
     model: str | None = None
+    prompt: str | None = None
     target: float | None = None
     meets_target: bool = False
     usd_per_1000: float | None = None
@@ -99,6 +103,8 @@ class Report:
             pairs["target"] = f"{self.target:g}: {met if self.meets_target else 'not met'}"
         if self.model is not None:
             pairs["model"] = self.model
+        if self.prompt is not None:
+            pairs["prompt"] = self.prompt
         if self.usd_per_1000 is not None:
             pairs["cost"] = f"{dollars(self.usd_per_1000)} per 1,000 calls"
         if self.spent_usd is not None:
@@ -115,14 +121,15 @@ class Report:
 
 def loading_advice(program: Any, chosen_lm: Any) -> str:
     """Return `Report.loading` for a result. chosen_lm: None if there was no choice."""
-    retrieves, is_unsafe = isinstance(program, WithNearestDemos), False
+    is_compact = COMPACT in map(format_of, program.predictors())
+    is_unsafe = False
     if chosen_lm is not None:
         if len(named_predictors(program)) > len(program.predictors()):
             return OMITS_MODEL
         has_address = chosen_lm.kwargs.get("api_base") or chosen_lm.kwargs.get("base_url")
         is_unsafe = bool(has_address) or type(chosen_lm) is not dspy.LM
     arguments = "FILE, allow_unsafe_lm_state=True" if is_unsafe else "FILE"
-    if retrieves:
+    if is_compact or isinstance(program, WithNearestDemos):
         return f"plain DSPy cannot load its file; use program = meshnode.dspy.load(program, {arguments})"
     return f"DSPy loads the model's address or class only with program.load({arguments})" if is_unsafe else ""
 

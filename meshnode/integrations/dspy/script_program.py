@@ -33,6 +33,7 @@ from meshnode.errors import BudgetUsedUp, InvalidInput
 from meshnode.evaluation.metrics.results import measure
 from meshnode.evaluation.results import Spent
 from meshnode.evaluation.scheduler.messages import RunTask, TaskError, TaskReply
+from meshnode.integrations.dspy.compact_predictor import fixed_formats, set_format
 from meshnode.integrations.dspy.demos import demos_of, hide_example, steps_of
 from meshnode.integrations.dspy.label_types import choices_of, floats_of
 from meshnode.integrations.dspy.nearest import WithNearestDemos
@@ -53,6 +54,7 @@ from meshnode.optimization.search_space import State, digest
 from meshnode.optimization.teacher_demos import Steps, labeled_step
 from meshnode.programs.adapters import Predictor
 from meshnode.programs.nearest_demos import fixed_demos, retrieval_in
+from meshnode.programs.prompt_format import PROMPT
 from meshnode.programs.state_validation import MODEL
 from meshnode.programs.tasks.observation import TaskObserver, TaskOptions, fact
 from meshnode.programs.tasks.result import Observed
@@ -88,7 +90,11 @@ class ScriptProgram:
         self.slots = slots
         self.inputs: list[str] = []
         self.demos = [_as_row(demo) for one in named_predictors(student).values() for demo in one.demos]
-        self.predictors = [_described(name, one.signature) for name, one in student.named_predictors()]
+        fixed = fixed_formats(student)
+        self.predictors = [
+            replace(_described(name, one.signature), why_not_compact=fixed.get(name, ""))
+            for name, one in student.named_predictors()
+        ]
         self.unpriced = [name for name, lm in models.items() if cost_of(usage.Use(lm.model, 1)) is None]
         self._student, self._metric, self._models, self._reflection_lm = student, metric, models, reflection_lm
         self._arguments = next((count for count in (2, 3, 5) if _takes(metric, count)), 0)
@@ -134,6 +140,8 @@ class ScriptProgram:
                 predictor.demos = [one for demo in fixed_demos(state) if (one := self._demo(demo, name)) is not None]
             if name in state.get("instructions", ()):
                 predictor.signature = predictor.signature.with_instructions(state["instructions"][name])
+        if PROMPT in state:
+            set_format(module, state[PROMPT])
         if MODEL in state:
             for predictor in named_predictors(module).values():
                 predictor.lm = self._models[state[MODEL]]

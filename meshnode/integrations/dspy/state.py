@@ -1,10 +1,10 @@
-"""Serializes a program's state: each predictor's demos, instructions and field descriptions.
+"""Serializes a program's state: each predictor's demos, instructions, field descriptions and prompt format.
 
 The format is the JSON of DSPy's `dump_state`, with typed values tagged by the codec:
 
     {"predict": {"demos": [{"question": "…", "answer": "…"}],
                  "signature": {"instructions": "…", "fields": [{"prefix": "…", "description": "…"}]},
-                 "config": {"temperature": 1.0}, "lm": {…} | null},
+                 "config": {"temperature": 1.0}, "lm": {…} | null, "mesh_prompt": "compact"},
      "structure": "9f…"}
 
 Files from `program.save("best.json")` are also accepted, ignoring their metadata. A state from the network is never
@@ -24,16 +24,18 @@ from meshnode.core.run_warnings import warn
 from meshnode.core.text.counts import counted
 from meshnode.errors import AppError, InvalidInput
 from meshnode.integrations.dspy.codec import Classes, decode, encode, fields_of
+from meshnode.integrations.dspy.compact_predictor import checked_format, format_of, set_format, set_formats
 from meshnode.integrations.dspy.lm_serialization import check_sampling, describe, from_saved, make
 from meshnode.integrations.dspy.saved_fields import in_program_order
 from meshnode.integrations.dspy.structure import digest, named_predictors
+from meshnode.programs.prompt_format import COMPACT, DEFAULT, PROMPT, unwrapped
 
 MAX_BYTES = 2 * 1024 * 1024
 MAX_DEMOS = 2_000
 
 _NON_PREDICTOR_KEYS = frozenset({"structure", "metadata", "variables"})  # not predictors; variables go to the session
 _INSTRUCTIONS = "instructions"
-_KEYS = frozenset({"demos", "signature", "config", "lm", "traces", "train"})
+_KEYS = frozenset({"demos", "signature", "config", "lm", "traces", "train", PROMPT})
 
 
 def dump(module: Any, classes: Classes) -> bytes:
@@ -46,6 +48,8 @@ def dump(module: Any, classes: Classes) -> bytes:
             "config": encode(dict(predictor.config), {}, json=True),
             "lm": describe(predictor.lm),
         }
+        if format_of(predictor) == COMPACT:
+            state[name][PROMPT] = COMPACT
     data = json.dumps(state, separators=(",", ":")).encode()
     if len(data) > MAX_BYTES:
         raise InvalidInput(f"the program's state is {len(data)} bytes; the limit is {MAX_BYTES}")
@@ -57,7 +61,8 @@ def apply(data: bytes, module: Any, classes: Classes, models: Sequence[Any]) -> 
 
     Raises InvalidInput for forbidden content, or AppError if the state belongs to another program.
     """
-    state = _read(data)
+    state = unwrapped(_read(data))
+    prompt = checked_format(state.pop(PROMPT)) if PROMPT in state else None
     predictors = named_predictors(module)
     if "structure" in state and state["structure"] != digest(module):
         raise AppError(
@@ -79,6 +84,9 @@ def apply(data: bytes, module: Any, classes: Classes, models: Sequence[Any]) -> 
     changes = [
         (predictors[name], *_checked(name, state[name], predictors[name], classes, models, is_saved)) for name in given
     ]
+    set_formats(module, {name: checked_format(state[name].get(PROMPT, DEFAULT)) for name in given})
+    if prompt is not None:
+        set_format(module, prompt)
     for predictor, demos, signature, config, lm in changes:
         predictor.demos = demos
         predictor.signature = signature

@@ -40,6 +40,7 @@ from meshnode.optimization.request import InProcessRequest, optimization_request
 from meshnode.optimization.results import OptimizationResult, summary
 from meshnode.optimization.state_precheck import no_predictors
 from meshnode.optimization.teaching import Teaching
+from meshnode.programs.prompt_format import PROMPT
 from meshnode.programs.state_validation import MODEL
 from meshnode.programs.tasks.run_context import run_context
 
@@ -73,8 +74,8 @@ class Optimize(Teleprompter):
         max_bootstrapped_demos: the most runs in a prompt. It replaces `max_demos`, as the next one does.
         max_labeled_demos: the size to which labeled examples fill the prompt.
         num_candidate_programs: replaces `max_trials`.
-        **options: `seed` and `test_share`; see [the reference](../search-options.md). The other arguments of DSPy's
-            search are refused with a remedy.
+        **options: `prompt`, `seed` and `test_share`; see [the reference](../search-options.md). The other arguments of
+            DSPy's search are refused with a remedy.
 
     Raises:
         InvalidInput: an argument is invalid or unsupported, or two of them conflict.
@@ -199,6 +200,7 @@ class Optimize(Teleprompter):
             kept_base=kept_base,
             is_base=chosen.number == 0,
             model=chosen.candidate.state.get(MODEL),
+            prompt=chosen.candidate.state.get(PROMPT),
             target=found.target,
             meets_target=found.meets_target,
             usd_per_1000=None if program.unpriced else chosen.usd_per_1000,

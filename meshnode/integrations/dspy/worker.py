@@ -27,6 +27,7 @@ from meshnode.integrations.dspy import demos, internals, program_attributes, sta
 from meshnode.integrations.dspy.cache_setup import share_in_worker
 from meshnode.integrations.dspy.callback_events import EventRecorder
 from meshnode.integrations.dspy.codec import NotSerializable, decode
+from meshnode.integrations.dspy.compact_predictor import CompactPredict, fixed_formats
 from meshnode.integrations.dspy.label_types import choices_of, floats_of, without_text_form
 from meshnode.integrations.dspy.lm_serialization import (
     SAVED_NAME,
@@ -62,6 +63,7 @@ from meshnode.programs.app import App
 from meshnode.programs.dspy_state import predictors_in
 from meshnode.programs.isolation.program_copies import Built, register_copied_classes
 from meshnode.programs.nearest_demos import NearestIndex
+from meshnode.programs.prompt_format import unwrapped
 from meshnode.programs.script_state import Snapshot, require_same
 from meshnode.programs.tasks.observation import current_observer, current_options, fact
 from meshnode.programs.tasks.ownership import current_owner
@@ -173,7 +175,8 @@ class ServedProgram:
             module = module.module
         if type(module) in (dspy.ChainOfThought, dspy.MultiChainComparison):
             module = module.predict
-        return list(module.signature.output_fields) if type(module) in (dspy.Predict, dspy.ReAct, dspy.RLM) else None
+        is_known = type(module) in (dspy.Predict, CompactPredict, dspy.ReAct, dspy.RLM)
+        return list(module.signature.output_fields) if is_known else None
 
     def find_demos(self) -> list[Any]:
         """Return the demos that the program was built with, as JSON values."""
@@ -182,7 +185,7 @@ class ServedProgram:
     def find_saved_state(self) -> dict[str, Any] | None:
         """Return what the program's `save` would write, without its models' connections."""
         try:
-            saved = dict(plain(self._module.dump_state()))
+            saved = unwrapped(plain(self._module.dump_state()))
         except Exception:  # a program's own `dump_state` may raise anything
             return None
         predictors = named_predictors(self._module)
@@ -201,6 +204,7 @@ class ServedProgram:
     def find_predictors(self) -> list[Predictor]:
         """Describe the predictors, for the checks and estimates that precede an optimization."""
         default = self._default_model()
+        fixed = fixed_formats(self._module)
         return [
             Predictor(
                 name,
@@ -211,6 +215,7 @@ class ServedProgram:
                 any(field.annotation not in (str, dspy.Reasoning) for field in one.signature.fields.values()),
                 choices_of(one.signature),
                 floats_of(one.signature),
+                fixed.get(name, ""),
             )
             for name, one in named_predictors(self._module).items()
         ]

@@ -1,4 +1,4 @@
-"""Parses the embedded model's three prompt formats: plain few-shot text, and DSPy's ChatAdapter and XMLAdapter.
+"""Parses the embedded model's prompt formats: few-shot text, DSPy's ChatAdapter and XMLAdapter, and compact turns.
 
 Plain: the whole prompt is the last user message. Its last line is the output label without a value. Each earlier line
 with that label and a value ends one demonstration.
@@ -17,6 +17,9 @@ blocks and ends with `[[ ## completed ## ]]`. Output types come from the notes i
 
 XMLAdapter (DSPy's default since 3.5, adapters/xml_adapter.py): the same pairs, with `<field>` tags on their own lines.
 The outputs follow "Output format (replace placeholders):". Scalar types come from the system message's numbered list.
+
+Compact (`meshnode.integrations.dspy.compact_adapter`): the same pairs, as bare values or `name: value` lines. The
+system message ends by naming the outputs.
 
 DSPy's JSONAdapter, tool calls and images are unsupported; such prompts are treated as plain text.
 """
@@ -42,7 +45,10 @@ _ELEMENT = re.compile(r"^<([\w.-]+)>\n(.*?)\n?</\1>$", re.MULTILINE | re.DOTALL)
 _FORMAT = "Output format (replace placeholders):\n"
 _TYPE = re.compile(r"^\d+\. `(\w+)` \((int|float|bool)\)", re.MULTILINE)
 _PLAIN_DEFAULTS = {"int": "0", "float": "0.0", "bool": "False"}
-_ABSENT = "Not supplied for this particular example."
+_COMPACT_OUTPUTS = re.compile(r"\nReply with [a-z: ]+ of (`.+`)\.\Z")
+_COMPACT_NOTE = re.compile(r"^`(\w+)` (must .+)$", re.MULTILINE)
+_LABELED_LINE = re.compile(r"^(\w+):", re.MULTILINE)
+_ABSENT = ("", "Not supplied for this particular example.", "not given")
 _REASONING = frozenset({"reasoning", "rationale"})
 _OUTPUT_LABEL = re.compile(r"([A-Z][\w -]{0,39}:)[ \t]*")
 _LABEL = re.compile(r"[A-Z][\w -]{0,39}:")
@@ -68,7 +74,7 @@ class Demonstration:
 class Prompt:
     """A parsed prompt. `defaults` maps each output field, in order, to its fallback value."""
 
-    form: Literal["plain", "chat_adapter", "xml_adapter"]
+    form: Literal["plain", "chat_adapter", "xml_adapter", "compact"]
     demonstrations: tuple[Demonstration, ...] = ()
     question: str = ""
     defaults: Mapping[str, str] = field(default_factory=lambda: {"": UNKNOWN})
@@ -86,16 +92,20 @@ def read(messages: Sequence[Message]) -> Prompt:
     body, format_found, wanted = messages[last_user].text.rpartition(_FORMAT)
     if format_found and (fields := dict(_ELEMENT.findall(wanted))):
         return _read_xml_adapter(messages[:last_user], body, fields)
+    if messages[0].role == "system" and (named := _COMPACT_OUTPUTS.search(messages[0].text)):
+        return _read_compact(messages[:last_user], messages[last_user].text, named[1].replace("`", "").split(", "))
     return _read_plain(messages[last_user].text)
 
 
 def write(prompt: Prompt, answers: Mapping[str, str], why: str) -> str:
     """Format the response to match the prompt. The sentence `why` fills any reasoning fields."""
-    if prompt.form == "plain":
+    if prompt.form == "plain" or (prompt.form == "compact" and len(answers) == 1):
         return next(iter(answers.values()))
     # ChainOfThought asks for a "plan" in the newer form.
-    reasoning = _REASONING | {"plan"} if prompt.form == "xml_adapter" else _REASONING
+    reasoning = _REASONING if prompt.form == "chat_adapter" else _REASONING | {"plan"}
     values = {name: why if name in reasoning else value for name, value in answers.items()}
+    if prompt.form == "compact":
+        return "\n".join(f"{name}: {value}" for name, value in values.items())
     if prompt.form == "xml_adapter":
         return "\n\n".join(f"<{name}>\n{value}\n</{name}>" for name, value in values.items())
     return "\n\n".join(f"[[ ## {name} ## ]]\n{value}" for name, value in (values | {"completed": ""}).items()).rstrip()
@@ -120,6 +130,15 @@ def _read_xml_adapter(before: Sequence[Message], body: str, fields: Mapping[str,
     return Prompt("xml_adapter", _solved(before, _elements, defaults), _joined(_elements(body)), defaults)
 
 
+def _read_compact(before: Sequence[Message], body: str, outputs: list[str]) -> Prompt:
+    def fields_of(text: str) -> dict[str, str]:
+        return (_blocks(text, _LABELED_LINE) if len(outputs) > 1 else {}) or {outputs[0]: text.strip()}
+
+    notes = dict(_COMPACT_NOTE.findall(before[0].text))
+    defaults = {name: _default(notes.get(name, "")) for name in outputs}
+    return Prompt("compact", _solved(before, fields_of, defaults), _joined(fields_of(body)), defaults)
+
+
 def _solved(
     before: Sequence[Message], fields_of: Callable[[str], dict[str, str]], outputs: Mapping[str, str]
 ) -> tuple[Demonstration, ...]:
@@ -133,13 +152,13 @@ def _solved(
 
 
 def _elements(text: str) -> dict[str, str]:
-    return {name: value for name, raw in _ELEMENT.findall(text) if (value := raw.strip()) and value != _ABSENT}
+    return {name: value for name, raw in _ELEMENT.findall(text) if (value := raw.strip()) not in _ABSENT}
 
 
-def _blocks(text: str) -> dict[str, str]:
-    _, *parts = _FIELD.split(text)
+def _blocks(text: str, marker: re.Pattern[str] = _FIELD) -> dict[str, str]:
+    _, *parts = marker.split(text)
     pairs = zip(parts[::2], parts[1::2], strict=True)
-    return {name: value for name, raw in pairs if (value := raw.strip()) and value != _ABSENT and name != "completed"}
+    return {name: value for name, raw in pairs if (value := raw.strip()) not in _ABSENT and name != "completed"}
 
 
 def _joined(fields: Mapping[str, str]) -> str:

@@ -1,0 +1,85 @@
+"""The compact prompt format: a demo is a user turn and an assistant turn, without markers or reminders.
+
+    system      Route the ticket.
+
+                `team` must exactly match (no extra characters) one of: billing; shipping
+                Reply with only the value of `team`.
+    user        I was charged twice.
+    assistant   billing
+
+A turn with several fields has a line `name: value` for each. States name this format, so changing its text changes the
+prompts of stored results.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Mapping
+from typing import Any
+
+import dspy
+from dspy.adapters.utils import apply_output_field_defaults, format_field_value, parse_value, translate_field_type
+from dspy.utils.exceptions import AdapterParseError
+
+NOT_GIVEN = "not given"  # an output that a demo lacks, such as the reasoning of a labeled example
+_BEFORE_RULE = "the value you produce "  # in DSPy's note on an output's type
+
+
+class CompactAdapter(dspy.Adapter):
+    """Writes and parses the compact format, for one call. outputs: those that its prompt has asked for."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.outputs: Mapping[str, Any] = {}
+
+    def format_system_message(self, signature: Any) -> str:
+        """Return the instructions, the descriptions of the fields, their allowed values, and the form of the reply."""
+        self.outputs = signature.output_fields
+        lines = [signature.instructions, ""]
+        for name, field in signature.fields.items():
+            notes = field.json_schema_extra
+            lines += [
+                f"`{name}`: {one}" for one in map(notes.get, ("desc", "constraints")) if one and one != f"${{{name}}}"
+            ]
+            if rule := translate_field_type(name, field).partition(_BEFORE_RULE)[2]:
+                lines.append(f"`{name}` {rule}")
+        form = "only the value" if len(self.outputs) == 1 else "a line in the form name: value for each"
+        lines.append(f"Reply with {form} of {', '.join(f'`{name}`' for name in self.outputs)}.")
+        return "\n".join(lines)
+
+    def format_user_message_content(self, signature: Any, inputs: Mapping[str, Any], **_reminders: Any) -> str:
+        """Return the turn with these inputs. Vendors reject an empty one."""
+        return _turn(signature.input_fields, inputs)
+
+    def format_assistant_message_content(self, signature: Any, outputs: Mapping[str, Any], **_placeholder: Any) -> str:
+        """Return the turn with a demo's outputs."""
+        fields = signature.output_fields
+        return _turn(fields, {name: outputs.get(name, NOT_GIVEN) for name in fields})
+
+    def parse(self, signature: Any, completion: str) -> dict[str, Any]:
+        """Return the typed outputs. Raises AdapterParseError if one is missing, repeated or invalid."""
+        fields = signature.output_fields
+        texts = split_fields(completion, fields)
+        try:
+            values = {name: parse_value(text, fields[name].annotation) for name, text in texts}
+        except ValueError as error:
+            raise AdapterParseError(type(self).__name__, signature, completion, str(error)) from None
+        completed: dict[str, Any] = apply_output_field_defaults(signature, values)
+        if not texts or len(values) < len(texts) or len(completed) < len(fields):
+            raise AdapterParseError(type(self).__name__, signature, completion, parsed_result=values)
+        return completed
+
+
+def split_fields(text: str, names: Collection[str]) -> list[tuple[str, str]]:
+    """Return the name and the text of each field in a turn, in order."""
+    if len(names) == 1:
+        return [(name, text.strip()) for name in names]
+    _, *parts = re.split(f"^({'|'.join(map(re.escape, names))}):", text.lstrip(), flags=re.MULTILINE)
+    return list(zip(parts[::2], map(str.strip, parts[1::2]), strict=True))
+
+
+def _turn(fields: Mapping[str, Any], values: Mapping[str, Any]) -> str:
+    texts = {name: str(format_field_value(field, values[name])) for name, field in fields.items() if name in values}
+    if len(fields) == 1 and (bare := "".join(texts.values())).strip():
+        return bare
+    return "\n".join(f"{name}: {text}".rstrip() for name, text in texts.items())

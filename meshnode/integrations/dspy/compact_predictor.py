@@ -1,0 +1,139 @@
+"""Gives a predictor its own prompt format; see `meshnode.programs.prompt_format`.
+
+DSPy has one adapter for all predictors, so a compact predictor is one whose class has been replaced. Copies, pickles
+and the results of DSPy's optimizers thus keep the format.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+import dspy
+from dspy.utils.exceptions import AdapterParseError
+
+from meshnode.core.run_warnings import warn
+from meshnode.errors import InvalidInput
+from meshnode.integrations.dspy.compact_adapter import CompactAdapter
+from meshnode.integrations.dspy.compact_stream import FieldStream
+from meshnode.integrations.dspy.structure import named_predictors, submodules, tools_of
+from meshnode.integrations.dspy.typed_values import classes_in
+from meshnode.programs.prompt_format import COMPACT, DEFAULT, PROMPT, WRAPPER
+
+LOCAL_CLASS = "_meshnode_local_class"  # of a remote program's class
+REMOTE_CLASS_FOR = "_meshnode_remote_class_for"  # its function that gives the same for another local class
+OWN_ADAPTER = "DSPy is configured with an adapter"
+
+
+class CompactPredict(dspy.Predict):
+    """A `dspy.Predict` with compact prompts. If a response does not parse, it calls again in the default format."""
+
+    def forward(self, **inputs: Any) -> Any:
+        """Call the model."""
+        if _has_own_adapter():
+            return super().forward(**inputs)
+        try:
+            with self._compact_context():
+                return super().forward(**inputs)
+        except AdapterParseError:
+            with dspy.context(send_stream=None):  # the first response has been streamed already
+                return super().forward(**inputs)
+
+    async def aforward(self, **inputs: Any) -> Any:
+        """The async version of `forward`."""
+        if _has_own_adapter():
+            return await super().aforward(**inputs)
+        try:
+            with self._compact_context():
+                return await super().aforward(**inputs)
+        except AdapterParseError:
+            with dspy.context(send_stream=None):
+                return await super().aforward(**inputs)
+
+    def dump_state(self, json_mode: bool = True) -> dict[str, Any]:  # DSPy's signature
+        """Return the state, in a form that a plain predictor refuses."""
+        return {WRAPPER: super().dump_state(json_mode=json_mode)}
+
+    def load_state(self, state: Mapping[str, Any], **options: Any) -> Any:
+        """Load a state with its format."""
+        super().load_state(state.get(WRAPPER, state), **options)
+        if WRAPPER not in state:
+            _set_class(self, dspy.Predict)
+        return self
+
+    def _compact_context(self) -> Any:
+        adapter = CompactAdapter()
+        stream = dspy.settings.send_stream
+        listeners = [one for one in dspy.settings.stream_listeners or () if one.predict is self]
+        if stream is not None and listeners:
+            stream = FieldStream(stream, listeners, adapter)
+        return dspy.context(adapter=adapter, send_stream=stream)
+
+
+def format_of(predictor: Any) -> str:
+    """Return the name of a predictor's format."""
+    return COMPACT if isinstance(predictor, CompactPredict) else DEFAULT
+
+
+def checked_format(given: Any) -> str:
+    """Return the value of a state's key. Raises InvalidInput."""
+    if given not in (COMPACT, DEFAULT):
+        raise InvalidInput(f"the state's {PROMPT} is {str(given)[:80]!r}; give {COMPACT!r} or {DEFAULT!r}")
+    return str(given)
+
+
+def set_format(module: Any, prompt: str) -> None:
+    """Set the format of the predictors that get a search's demos."""
+    set_formats(module, dict.fromkeys(dict(module.named_predictors()) or named_predictors(module), prompt))
+
+
+def set_formats(module: Any, formats: Mapping[str, str]) -> None:
+    """Set the formats of predictors by name, except those that `why_not_compact` lists."""
+    predictors = named_predictors(module)
+    changed = {name: one for name, one in formats.items() if name in predictors and one != format_of(predictors[name])}
+    fixed = why_not_compact(module) if COMPACT in changed.values() else {}
+    for name, prompt in changed.items():
+        if name not in fixed:
+            _set_class(predictors[name], CompactPredict if prompt == COMPACT else dspy.Predict)
+
+
+def why_not_compact(module: Any) -> dict[str, str]:
+    """Return the predictors that cannot have the compact format, each with the reason."""
+    agents = [one for one in submodules(module) if _class_of(one).__module__.startswith("dspy.") and tools_of(one)]
+    with_tools = {id(one) for agent in agents for one in named_predictors(agent).values()}
+    found = {}
+    for name, predictor in named_predictors(module).items():
+        kinds = (kind for field in predictor.signature.fields.values() for kind in classes_in(field.annotation))
+        special = [kind for kind in kinds if issubclass(kind, dspy.Type | dspy.History) and kind is not dspy.Reasoning]
+        if id(predictor) in with_tools:
+            found[name] = "it uses tools"
+        elif special:
+            found[name] = f"it has a field of the type {special[0].__name__}"
+        elif _class_of(predictor) not in (dspy.Predict, CompactPredict):
+            found[name] = f"its class is {_class_of(predictor).__name__}, not dspy.Predict"
+    return found
+
+
+def fixed_formats(module: Any) -> dict[str, str]:
+    """Like `why_not_compact`, but with all predictors if this process has an adapter."""
+    return (
+        why_not_compact(module)
+        if dspy.settings.adapter is None
+        else dict.fromkeys(named_predictors(module), OWN_ADAPTER)
+    )
+
+
+def _has_own_adapter() -> bool:
+    adapter = dspy.settings.adapter
+    if adapter is not None:
+        warn(f"a compact predictor was called under the adapter {type(adapter).__name__}, and so used that format")
+    return adapter is not None
+
+
+def _class_of(module: Any) -> type:
+    return getattr(type(module), LOCAL_CLASS, type(module))
+
+
+def _set_class(predictor: Any, kind: type) -> None:
+    remote_class_for = getattr(type(predictor), REMOTE_CLASS_FOR, None)
+    predictor.__class__ = kind if remote_class_for is None else remote_class_for(kind)
