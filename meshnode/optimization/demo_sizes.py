@@ -17,25 +17,31 @@ from meshnode.core.text.json_text import to_json
 from meshnode.evaluation.racing import FIRST_BATCH, Entrant, Step
 from meshnode.optimization import ladder
 from meshnode.optimization.demo_kinds import NO_DEMOS
+from meshnode.optimization.format_race import step_down
+from meshnode.optimization.format_trials import in_leading_format, leading_formats, shape_of
 from meshnode.optimization.mutation import bases_by_model
 from meshnode.optimization.search_space import Candidate, Space, State, Trial
 from meshnode.optimization.teacher import teacher_for
 from meshnode.programs.dspy_state import BARE
 from meshnode.programs.nearest_demos import demo_count
+from meshnode.programs.prompt_format import COMPACT, DEFAULT, PROMPT, in_format
 from meshnode.programs.state_validation import MODEL
 
 MIN_AFFORDABLE = 64  # runs of the base and the whole list; fewer leave too little for the shorter lists and the test
 
 
 class DemoSizes:
-    """A `Strategy` that proposes prefixes of one list, on each model. most: the limit of that list's length."""
+    """A `Strategy` that proposes prefixes of one list, on each model and in each format.
+
+    most: the limit of that list's length.
+    """
 
     def __init__(self, space: Space, seed: int, most: int) -> None:
         self._space = space
         self._rng = random.Random(seed if space.rules.is_one_search else f"sizes {seed}")
         self._indexes = ladder.longest_list(space.listed[:most], lambda at: _size_bytes(space.demo(at)))
         self._trials: list[Trial] = []
-        self._sizes: dict[int, int] = {} if demo_count(space.base) else {0: 0}  # by trial
+        self._shapes = {} if demo_count(space.base) else {0: shape_of(space.base)}  # by trial
         self._leading: Sequence[Mapping[str, Any]] = ()  # the demos that come first in a prompt
         self._proposals = self._in_rounds()
 
@@ -59,14 +65,16 @@ class DemoSizes:
         """Return those that are scored if none fails, the longest first. demos: by default, the labeled list."""
         if demos is None:
             demos = list(map(self._space.demo, self._indexes))
-        bases = bases_by_model(self._space)
+        space = self._space
+        bases = [in_format(base, one) for base in bases_by_model(space) for one in space.formats or [""]]
         candidates = (self._prefix(base, demos, size) for size in ladder.usual_sizes(len(demos)) for base in bases)
-        return [one for one in candidates if one.state != self._space.base]
+        unchanged = [space.base, {PROMPT: DEFAULT, **space.base}]
+        return [one for one in candidates if one.state not in unchanged]
 
     def propose(self) -> Sequence[Candidate]:
         """Return the next round."""
         candidates = next(self._proposals, [])
-        self._sizes |= {number: demo_count(one.state) for number, one in enumerate(candidates, len(self._trials))}
+        self._shapes |= {number: shape_of(one.state) for number, one in enumerate(candidates, len(self._trials))}
         return candidates
 
     def learn(self, trials: Sequence[Trial]) -> None:
@@ -78,12 +86,12 @@ class DemoSizes:
 
         Each size sees one batch, so that it has a score. The winner sees every example, as the base has.
         """
-        if not (own := {number: one for number, one in entrants.items() if number in self._sizes}):
+        if not (own := {number: one for number, one in entrants.items() if number in self._shapes}):
             return Step({})
         if not all(one.scores for one in own.values()):
             return Step(dict.fromkeys(own, FIRST_BATCH))
         scored = min(examples, ladder.SCORED_EXAMPLES)
-        step = ladder.step_down(own, scored, self._sizes.__getitem__, by_batches=self._space.rules.is_one_search)
+        step = step_down(own, scored, self._shapes.__getitem__, by_batches=self._space.rules.is_one_search)
         return Step(dict.fromkeys(step.wanted, examples), step.dropped) if len(step.wanted) == 1 else step
 
     def _in_rounds(self) -> Iterator[list[Candidate]]:
@@ -104,7 +112,9 @@ class DemoSizes:
 
     def _below_failures(self, trials: Sequence[Trial], demos: Sequence[Mapping[str, Any]]) -> list[Candidate]:
         """Return, for each model, the size below the smallest that failed on every example, unless that was tried."""
-        failed = (one.candidate.state for one in trials if one.has_failed)
+        formats = leading_formats([one for one in self._trials[1:] if demo_count(one.candidate.state)])
+        in_leading = (one for one in trials if in_leading_format(one.candidate, formats) == one.candidate)
+        failed = (one.candidate.state for one in in_leading if one.has_failed)
         candidates = []
         for state in {one.get(MODEL): one for one in failed}.values():
             size = next((one for one in ladder.sizes_for(len(demos)) if one < demo_count(state)), 0)
@@ -115,7 +125,7 @@ class DemoSizes:
     def _prefix(self, base: State, demos: Sequence[Mapping[str, Any]], size: int) -> Candidate:
         shown = sorted(demos[:size], key=lambda demo: demo not in self._leading)
         changes = {"demos": list(map(dict, shown))} if size or demo_count(base) else {}
-        return Candidate({**base, **changes}, note=size_name(size))
+        return Candidate({**base, **changes}, note=size_name(size, base.get(PROMPT)))
 
 
 def with_fixed_demos(space: Space, state: State) -> Space:
@@ -123,9 +133,14 @@ def with_fixed_demos(space: Space, state: State) -> Space:
     return replace(space, base=state, max_demos=0, groups=None, chooses_size=False)
 
 
-def size_name(count: int) -> str:
+def size_name(count: int, prompt: str | None = None) -> str:
     """Return the note of a candidate with so many demos, which is also its key in the result's `kinds`."""
-    return counted(count, "demo") if count else NO_DEMOS
+    return with_format_name(counted(count, "demo") if count else NO_DEMOS, prompt)
+
+
+def with_format_name(kind: str, prompt: str | None) -> str:
+    """Add the format to the name of a kind of demos, unless it is the default."""
+    return f"{kind}, {COMPACT}" if prompt == COMPACT else kind
 
 
 def _size_bytes(demo: Mapping[str, Any]) -> int:

@@ -90,8 +90,8 @@ def step_down(
         pairs = list(zip(entrants[best].scores, entrants[rival].scores, strict=False))
         if by_batches:
             ends = range(FIRST_BATCH, len(pairs), FIRST_BATCH)
-            pairs = pairs[: next((end for end in ends if _lead_in_examples(pairs[:end]) >= MARGIN), None)]
-        lead = _lead_in_examples(pairs)
+            pairs = pairs[: next((end for end in ends if lead_in_examples(pairs[:end]) >= MARGIN), None)]
+        lead = lead_in_examples(pairs)
         if len(pairs) < examples and lead < MARGIN:
             wanted = dict.fromkeys((best, rival), len(pairs) + FIRST_BATCH)
             return Step(wanted, [key for key in entrants if key not in left])
@@ -102,7 +102,7 @@ def step_down(
     return Step({left[0]: FIRST_BATCH}, [key for key in entrants if key not in left])
 
 
-def _lead_in_examples(pairs: Sequence[tuple[float, float]]) -> float:
+def lead_in_examples(pairs: Sequence[tuple[float, float]]) -> float:
     """Return the lead of the first scores over the second, in units of their range, which suits any metric."""
     scores = [score for pair in pairs for score in pair]
     if not scores or max(scores) == min(scores):

@@ -28,6 +28,7 @@ from meshnode.evaluation.options import (
 from meshnode.optimization.declaration import Option
 from meshnode.optimization.ladder import AUTO
 from meshnode.optimization.teaching import Teaching
+from meshnode.programs.prompt_format import COMPACT, DEFAULT
 
 #: The number of demos to select, or "auto" to choose it.
 DemoCount: TypeAlias = int | Literal["auto"]
@@ -56,6 +57,7 @@ def _integer_from(least: int, word: str | None = None) -> Rule:
 _AT_LEAST_ONE = Rule(_integer_from(1).fits, COUNT.wanted)
 _MAPPING = Rule(lambda given: isinstance(given, Mapping), "a dict")
 _NAME = Rule(lambda given: isinstance(given, str), "a name")
+_PROMPT = Rule(lambda given: given in (AUTO, DEFAULT, COMPACT), "auto, default or compact").or_none()
 _SEED = Rule(_integer_from(1 - 2**63).fits, "a 64-bit integer")
 _SHARE = Rule(lambda given: isinstance(given, int | float) and 0 <= given < 0.5, "a share from 0 to below 0.5")
 _TEACHER = Rule(lambda given: isinstance(given, str | Teaching) and given != "", "the name of a mesh model").or_none()
@@ -70,6 +72,15 @@ class PortableOptions(TypedDict, total=False):
         _SHARE,
         Flag("F"),
         Option("Without a test set, the share of the data to test on: below 0.5, and 0 for none.", TEST_SHARE),
+    ]
+    prompt: Annotated[
+        Literal["auto", "default", "compact"] | None,
+        _PROMPT,
+        Flag("auto|default|compact"),
+        Option(
+            "The format of a DSPy program's prompts; auto races both. A compact result needs meshnode to load.",
+            unset="the base's",
+        ),
     ]
 
 

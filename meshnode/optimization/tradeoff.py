@@ -9,9 +9,10 @@ import msgspec
 
 from meshnode.evaluation.intervals import MeanInterval
 from meshnode.optimization.demo_kinds import KINDS, LARGER_SET, NEAREST_EXAMPLES, kind_of
-from meshnode.optimization.demo_sizes import size_name
+from meshnode.optimization.demo_sizes import size_name, with_format_name
 from meshnode.optimization.search_space import Space, Trial, best_of, prompt_size
 from meshnode.programs.nearest_demos import demo_count
+from meshnode.programs.prompt_format import PROMPT
 from meshnode.programs.state_validation import MODEL
 
 OWN_DEMOS = "own demos"  # the kind of those that the program was built with
@@ -50,7 +51,7 @@ def trade_offs(trials: Sequence[Trial], best: Trial | None = None) -> list[Trade
 
 
 def best_of_each_kind(trials: Sequence[Trial], best: Trial, space: Space) -> dict[str, TradeOff]:
-    """Return the trial of each kind of demos that got furthest; none if only fixed sets were tried."""
+    """Return the trial of each kind of demos and format that got furthest; none if only fixed sets were tried."""
     scored = sorted((one for one in trials if one.is_scored), key=lambda one: (one is best, one.examples, one.mean))
     own = {}
     if space.has_own_demos and "demos" not in space.base:
@@ -58,13 +59,13 @@ def best_of_each_kind(trials: Sequence[Trial], best: Trial, space: Space) -> dic
         scored = [one for one in scored if "demos" in one.candidate.state]
     if space.chooses_size:
         by_size = sorted({prompt_size(one.candidate.state): one for one in scored}.items())
-        return own | {
-            NEAREST_EXAMPLES if retrieves else size_name(size): _point(one) for (size, retrieves), one in by_size
-        }
-    found = {kind_of(one.candidate.state, space): one for one in scored}
-    if not any(one.candidate.note in (NEAREST_EXAMPLES, LARGER_SET) for one in trials):
+        named = [(NEAREST_EXAMPLES if retrieves else size_name(size), one) for (size, retrieves, _), one in by_size]
+    elif space.formats or any(one.candidate.note in (NEAREST_EXAMPLES, LARGER_SET) for one in trials):
+        named = [(kind, one) for kind in KINDS for one in scored if kind_of(one.candidate.state, space) == kind]
+    else:
         return {}
-    return own | {kind: _point(found[kind]) for kind in KINDS if kind in found}
+    found = {with_format_name(kind, one.candidate.state.get(PROMPT)): one for kind, one in named}
+    return own | {name: _point(one) for name, one in found.items()}
 
 
 def _point(trial: Trial) -> TradeOff:

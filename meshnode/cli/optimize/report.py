@@ -58,6 +58,7 @@ def _print_result(result: dict[str, Any]) -> None:
     chosen = {
         "demos": demo_count(result["state"]),
         "model": result["state"].get("mesh_model"),
+        "prompt": result["state"].get("mesh_prompt"),
         **target_pairs(result),
         "trials": f"{len(result['trials'])} ({dropped} dropped early)" if dropped else len(result["trials"]),
         **failure_pairs(result),

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 from meshnode.cli.optimize.result_file import needs_dspy_file, write_file, write_state
 from meshnode.errors import InvalidInput
+from meshnode.programs.prompt_format import COMPACT, PROMPT, in_format
 
 if TYPE_CHECKING:
     from meshnode.optimization.demos import Selection
@@ -20,21 +21,24 @@ if TYPE_CHECKING:
 def write_selection(found: dict[str, Any], out: Path) -> Path | None:
     """Write a `Selection`, given as its JSON. Return the file that DSPy can load, if any. Raises MeshError."""
     from meshnode.evaluation.state_edits import aspect_digests, prompt_digests
-    from meshnode.evaluation.state_loading import SELECTION
+    from meshnode.evaluation.state_loading import NOT_FOR_DSPY, SELECTION
     from meshnode.programs.dspy_state import predictors_in
 
     content, state = {"demos": found["demos"], **(found["proof"] or {})}, found.get("dspy_state") or {}
     if all(content.get(name, value) == value for name, value in state.items()):
         content |= state
+    base = in_format(found.get("base") or {}, found.get("prompt"))
+    if base.get(PROMPT) == COMPACT:
+        content = {PROMPT: COMPACT, **content, "metadata": NOT_FOR_DSPY}
     about = {"hosts": found.get("hosts", {}), "held_out": found.get("held_out"), "inputs": found.get("inputs", [])}
     about["sizes"] = found.get("sizes", [])
     if found.get("has_base"):
         about["has_base"] = True
     about["has_dspy_file"] = needs_dspy_file(out, content, state)
-    if base := found.get("base"):
+    if base:
         about |= {"base": base, "models": {name: one["lm"] for name, one in predictors_in(state).items() if one["lm"]}}
     about["program"] = aspect_digests(state)
-    about["digests"] = prompt_digests(content, {**(base or {}), "demos": found["demos"]})
+    about["digests"] = prompt_digests(content, {**base, "demos": found["demos"]})
     is_plain_state = not (state or found["proof"] or base)
     return write_file(out, content, state, {} if is_plain_state else {SELECTION: about})
 
@@ -70,6 +74,7 @@ def read_selection(file: Path) -> Selection:
         "held_out": HeldOut | None,
         "sizes": list[TriedSize],
         "has_base": bool,
+        "base": dict[str, Any],
     }
     try:
         data = file.read_bytes().removeprefix(codecs.BOM_UTF8)
@@ -86,11 +91,15 @@ def read_selection(file: Path) -> Selection:
     chosen = of_proof(proof)
     if content.get("demos", chosen.demos) != chosen.demos or not _has_demos(content, chosen):
         raise InvalidInput(f"the demos in {file} differ from those that its proof selects")
+    described = msgspec.structs.replace(chosen, **unsigned)
+    prompt = content.get(PROMPT) or described.base.get(PROMPT)
+    if (prompt == COMPACT) != (chosen.prompt == COMPACT):
+        raise InvalidInput(f"the prompt format in {file} differs from the one that its proof selects")
     if about.get("has_dspy_file") and (second := dspy_file(file)).exists():
         state = read_object(second, "the file for DSPy", InvalidInput)
         if not _has_demos(state, chosen):
             raise InvalidInput(f"the demos in {second} differ from those that the proof in {file} selects")
-    return msgspec.structs.replace(chosen, **unsigned)
+    return msgspec.structs.replace(described, prompt=prompt)
 
 
 def _has_demos(state: dict[str, Any], chosen: Selection) -> bool:

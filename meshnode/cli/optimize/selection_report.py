@@ -27,6 +27,7 @@ from meshnode.core.text.counts import counted
 from meshnode.core.text.money import amount
 from meshnode.core.text.terminal_escaping import visible
 from meshnode.errors import MeshError
+from meshnode.programs.prompt_format import COMPACT
 
 MAX_DEMO_CHARS = 400  # in the table; --json and the file have whole demos
 _VARYING_WORD = re.compile(r"\S*\d\S*")  # such as a countdown or a request ID
@@ -94,7 +95,7 @@ def report_selection(found: dict[str, Any], out: Path | None, *, as_json: bool) 
         print_warning(NOT_AGREED.format(found["reason"]))  # a result that an earlier release stored does not list it
         if out is not None:
             print_status(f"{out} has the demos but no proof")
-    if out is not None and found.get("dspy_state"):
+    if out is not None and (found.get("dspy_state") or found.get("prompt") == COMPACT):
         print_loading(out, loadable, found["dspy_state"], found.get("base", {}))
 
 
@@ -120,8 +121,9 @@ def print_selection(found: dict[str, Any], *, as_json: bool) -> None:
     if not (tested or found.get("run")):  # a bare proof does not say whether it was measured
         del scores["improvement"]
     demos = None if found.get("kept_base") else len(found["demos"])
-    sizes = partial(print_sizes, found.get("sizes", ()), demos)
-    print_report(found, scores, sizes, {"demos": demos, "decided": found["decided"]})
+    prompt = None if found.get("kept_base") else found.get("prompt")
+    sizes = partial(print_sizes, found.get("sizes", ()), demos, prompt)
+    print_report(found, scores, sizes, {"demos": demos, "prompt": prompt, "decided": found["decided"]})
 
 
 def print_vote(found: Mapping[str, Any]) -> None:
@@ -162,27 +164,37 @@ def selection_score_pairs(found: Mapping[str, Any], demos: int | None, search: f
         pairs["held-out score"] = (
             f"{tested['base_score']:.2f} for the base; the rejected demos: {pairs['held-out score']}"
         )
-    elif demos == 0 and not has_base:
+    elif demos == 0 and not has_base and found.get("prompt") != COMPACT:
         pairs["improvement"] = "none; this is the program without demos"
     return pairs | ({} if search is None else {"search score": f"{search:.2f}, which is optimistic"})
 
 
-def print_sizes(sizes: Sequence[Mapping[str, Any]], chosen: int | None) -> None:
-    """Print each `TriedSize`, given as its JSON, and mark the one with so many demos."""
+def print_sizes(sizes: Sequence[Mapping[str, Any]], chosen: int | None, prompt: str | None = None) -> None:
+    """Print each `TriedSize`, given as its JSON, and mark the one with so many demos in this format."""
+    format_columns = ["prompt"] if any(one.get("prompt") for one in sizes) else []
     rows = [
         (
             one["demos"],
+            *(one[name] for name in format_columns),
             f"{one['score']:.2f}",
             one["examples"],
             "-" if one["prompt_tokens"] is None else f"{one['prompt_tokens']:,}",
             "-" if one["usd_per_1000"] is None else amount(one["usd_per_1000"]),
-            _status_of(one, chosen),
+            _status_of(one, is_chosen=(one["demos"], one.get("prompt")) == (chosen, prompt)),
         )
         for one in sizes
     ]
     if rows:
         print_gap()
-        columns = ("#demos", "#search score", "#examples", "#prompt tokens", "#USD per 1,000 calls", "")
+        columns = (
+            "#demos",
+            *format_columns,
+            "#search score",
+            "#examples",
+            "#prompt tokens",
+            "#USD per 1,000 calls",
+            "",
+        )
         print_table(columns, rows, title="sizes tried; the chosen one's search score is optimistic")
     if any(one["prompt_tokens"] is None for one in sizes):
         print_line("- is unknown: the runs came from a cache, failed, or reported no tokens")
@@ -203,9 +215,9 @@ def describe_tolerance(found: Mapping[str, Any]) -> str:
     return text if most else f"{text}, since tolerating one needs four nodes"
 
 
-def _status_of(size: Mapping[str, Any], chosen: int | None) -> str:
+def _status_of(size: Mapping[str, Any], *, is_chosen: bool) -> str:
     notes = [f"{size['failed']} failed"] if size.get("failed") else []
-    return ", ".join([*notes, "chosen"] if size["demos"] == chosen else notes)
+    return ", ".join([*notes, "chosen"] if is_chosen else notes)
 
 
 def _chose_no_demos(found: Mapping[str, Any]) -> bool:

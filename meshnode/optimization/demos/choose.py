@@ -33,6 +33,7 @@ from meshnode.optimization.demos.request import SelectionRequest
 from meshnode.optimization.demos.result import Selection, TriedSize, of_proof, selection_of
 from meshnode.optimization.demos.round_evaluations import Memory
 from meshnode.optimization.demos.round_spec import RoundSpec
+from meshnode.programs.prompt_format import DEFAULT
 from meshnode.programs.tasks.run_context import EnclosingJob, current_run
 from meshnode.recovery import Reason
 
@@ -43,7 +44,12 @@ CUT_SHORT = "scoring ran out of time before its last runs; give a longer deadlin
 
 #: The fields of a `RoundSpec` that release 0.7 did not have. They are no part of the key of a job's stored result.
 _LATER_FIELDS = ("is_auto", "slots", "runs_ahead", "affordable", "originals", "version", "fields", "groups")
-_OPTIONAL_FIELDS = ("has_threshold", "teaching", "sources")  # later too, but part of that key if they are set
+_OPTIONAL_FIELDS = (
+    "has_threshold",
+    "teaching",
+    "sources",
+    "formats",
+)  # later too, but part of that key if they are set
 
 
 class Host(NamedTuple):
@@ -163,6 +169,8 @@ class Choice:
         involved = {*(chosen.proof.validators if chosen.proof else ()), spec.coordinator}
         hosts = {one: name for one, name in names.items() if one in involved}
         chosen = replace(chosen, hosts=hosts, inputs=list(spec.inputs))
+        if chosen.prompt is None and DEFAULT in spec.formats:
+            chosen = replace(chosen, prompt=DEFAULT)
         warn_of_outcome(*(f"{names.get(one, one)} abstained: {why}" for one, why in coordinator.abstained.items()))
         return chosen
 
@@ -190,7 +198,7 @@ class Choice:
             if not await finishes(runner.check(), self._deadline.end):
                 raise MeshTimeout("no run of the program finished before the deadline; raise it, or give none")
             found = await runner.demos(range(len(runner.data.sources)), self._deadline.after(0.3))
-            merged = merge(Candidate(demo, trace, spec.coordinator) for demo, trace in found)
+            merged = merge(Candidate(demo, trace, spec.coordinator) for demo, trace in [*runner.markers(), *found])
             progress = replace(progress, candidates=len(merged))
             runner.advanced = lambda fraction: self._progress.report(
                 replace(progress, scored=int(fraction * len(merged)))
@@ -227,7 +235,10 @@ def _with_sizes(chosen: Selection, sizes: list[TriedSize], given: Weights) -> Se
 
 def _failed_size(sizes: Sequence[TriedSize]) -> str:
     """Return a warning about the first size that failed, if any. The others probably failed alike."""
-    return next((f"with {size_name(one.demos)}, every example failed: {one.error}" for one in sizes if one.error), "")
+    return next(
+        (f"with {size_name(one.demos, one.prompt)}, every example failed: {one.error}" for one in sizes if one.error),
+        "",
+    )
 
 
 def _restored(stored: bytes) -> Selection:

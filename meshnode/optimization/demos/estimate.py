@@ -8,6 +8,7 @@ from consensus.machines.rounds import MAX_VALIDATORS
 from meshnode.evaluation.racing import FIRST_BATCH
 from meshnode.optimization import ladder
 from meshnode.optimization.demos.round_spec import MAX_SCORED
+from meshnode.optimization.format_race import scored_sizes
 from meshnode.optimization.options import DEFAULT_K, RUNS, TEST_SHARE, DemoCount, Tolerance
 from meshnode.optimization.pipeline.test import MIN_TEST, held_out_count
 from meshnode.optimization.teaching import Teaching
@@ -78,9 +79,9 @@ def ahead_budget(examples: int, limit: int) -> int:
     return min(int(AHEAD_SHARE * budget), limit - budget)
 
 
-def ladder_examples(examples: int, top: int, limit: int) -> int:
-    """Return on how many of these examples each size of a list of `top` demos is scored. limit: see `run_limit`."""
-    return max(1, min(examples, ladder.SCORED_EXAMPLES, limit // len(ladder.usual_sizes(top))))
+def ladder_examples(examples: int, sizes: int, limit: int) -> int:
+    """Return on how many of these examples each of so many sizes is scored. limit: see `run_limit`."""
+    return max(1, min(examples, ladder.SCORED_EXAMPLES, limit // sizes))
 
 
 def teacher_cost(k: int, labeled: int) -> int:
@@ -107,7 +108,9 @@ def fit_to_budget(
     return used, min(runs, max(FIRST_BATCH, left // nodes))
 
 
-def ladder_cost(examples: int, nodes: int, liars: int, share: float, teacher: int, max_demos: int) -> float:
+def ladder_cost(
+    examples: int, nodes: int, liars: int, share: float, teacher: int, max_demos: int, *, races_formats: bool
+) -> float:
     """Return the most that choosing the number of demos costs, in runs with `DEFAULT_K` demos.
 
     teacher: the cost of a teacher's run; 0 if there is none. max_demos: how many of the examples fit in a prompt.
@@ -119,7 +122,7 @@ def ladder_cost(examples: int, nodes: int, liars: int, share: float, teacher: in
     tested = held_out_count(examples, share)
     top = min(max_demos, ladder.top_size(examples - tested))
     scored = min(ladder.SCORED_EXAMPLES, examples - tested - top)
-    scoring = (liars + 1) * scored * sum(map(cost, ladder.usual_sizes(top)))
+    scoring = (liars + 1) * scored * sum(map(cost, scored_sizes(top, races_formats=races_formats)))
     return SETUP_RUNS * nodes + teacher * top + scoring + tested * (cost(top) + cost(0))
 
 
@@ -133,6 +136,7 @@ def estimated_runs(
     test_share: float = TEST_SHARE,
     tolerate: Tolerance = None,
     splits: Splits = NO_SPLITS,
+    races_formats: bool = False,
 ) -> int:
     """Return the most program runs on all nodes together, if none fails. scores_vary: between runs of one example."""
     nodes = min(nodes, MAX_VALIDATORS)
@@ -143,13 +147,10 @@ def estimated_runs(
     if isinstance(k, int):
         sources = source_count(size, k)
         distinct = search_budget(size, limit) + ahead_budget(size, limit)
-    elif splits.train:
-        sources = min(ladder.TOP, splits.train)
-        distinct = ladder_examples(examples, sources, limit) * len(ladder.usual_sizes(sources))
     else:
-        sources = ladder.top_size(examples - aside)
-        scored = ladder_examples(examples - aside - sources, sources, limit)
-        distinct = scored * len(ladder.usual_sizes(sources))
+        sources = min(ladder.TOP, splits.train) or ladder.top_size(examples - aside)
+        sizes = len(scored_sizes(sources, races_formats=races_formats))
+        distinct = sizes * ladder_examples(examples if splits.train else examples - aside - sources, sizes, limit)
     copies = (2 if scores_vary else 1) * liars + 1
     # A source runs once, unless helpers that may lie run it for a slow node.
     return SETUP_RUNS * nodes + copies * (sources + distinct) + 2 * (splits.test or aside)

@@ -54,6 +54,7 @@ from meshnode.optimization.pipeline.fit import (
 )
 from meshnode.optimization.pipeline.test import MIN_TEST, held_out_count
 from meshnode.optimization.state_precheck import predictors_of, shows_demos
+from meshnode.programs.prompt_format import in_format
 from meshnode.programs.tasks.run_context import current_run
 
 ADVISED_MARGIN = 1.5  # the next pricing may differ, and requests in flight reserve more than they cost
@@ -111,7 +112,8 @@ async def fitted(
         if resumed is not None and await asyncio.to_thread(resumed.load_checkpoint, spec.run) is not None:
             return 0.0  # it has decided without a sample
         evaluations = RoundEvaluations(mesh, spec, "auto")
-        settings = replace(evaluations.settings, state=evaluations.state({"demos": drawn[-k:]}), cache=False)
+        costliest = in_format({"demos": drawn[-k:]}, spec.formats[-1] if spec.formats else None)
+        settings = replace(evaluations.settings, state=evaluations.state(costliest), cache=False)
         settings = replace(settings, wait_out_outages=offering > 0)  # or it would wait for a mistyped program
         priced = BatchedEvaluation(mesh, spec.program, drawn[:PRICED_EXAMPLES], settings)
         evaluations.on_waiting = on_waiting
@@ -138,7 +140,9 @@ async def fitted(
     max_demos = len(ladder.longest_list(drawn[: ladder.TOP], lambda one: len(demo_json(as_demo(one)))))
 
     def auto_cost(examples: int) -> float:
-        return ladder_cost(examples, nodes, liars_for(nodes, tolerate), share, teacher, max_demos)
+        return ladder_cost(
+            examples, nodes, liars_for(nodes, tolerate), share, teacher, max_demos, races_formats=spec.races_formats
+        )
 
     def fit(affordable: float) -> tuple[int, int]:
         if not spec.is_auto:

@@ -16,6 +16,7 @@ from meshnode.errors import InvalidInput
 from meshnode.evaluation.results import Spent
 from meshnode.optimization.demos.trace import steps_of
 from meshnode.optimization.results import HeldOut
+from meshnode.programs.prompt_format import COMPACT, MARKER, in_format
 
 NOT_AGREED = "NOT AGREED BY THE MESH; one node selected these demos, because {}"
 ALL_ZERO = (
@@ -35,6 +36,7 @@ class TriedSize(msgspec.Struct, frozen=True, kw_only=True):
             they are when a cache has served every run.
         failed: the examples on which the program failed.
         error: why, if it failed on all of them.
+        prompt: the format, "compact" or "default"; None if the program has kept its own.
     """
 
     demos: int
@@ -44,6 +46,7 @@ class TriedSize(msgspec.Struct, frozen=True, kw_only=True):
     usd_per_1000: float | None = None
     failed: int = 0
     error: str = ""
+    prompt: str | None = None
 
 
 class Selection(msgspec.Struct, frozen=True, kw_only=True):
@@ -60,6 +63,7 @@ class Selection(msgspec.Struct, frozen=True, kw_only=True):
         decided: "mesh", or "local" if this node chose alone. `reason` then says why, and `proof` is None.
         tolerated: the number of lying validators that the scores were checked against. None for a local selection.
         fault_tolerance: "byzantine-tolerant" if that is at least one, or else "crash-tolerant": all must be honest.
+        prompt: the format in which the demos were scored, "compact" or "default"; None if the program has kept its own.
         warnings: all of the run's warnings.
         warning: those that arose during the search and its test, such as a short deadline, in one string.
         held_out: the scores of the demos and of the base on examples that the search never saw; None if there were too
@@ -68,7 +72,8 @@ class Selection(msgspec.Struct, frozen=True, kw_only=True):
         kept_base: that base is clearly better. `state` and `dspy_state` are then the base's, and `demos` were rejected.
         run: the id of the stored run.
         spent: on models; None without a request, or if a session or job paid.
-        dspy_state: a DSPy program's `state`, in the form for its `load_state`.
+        dspy_state: a DSPy program's `state`, in the form for its `load_state`; None if only `meshnode.dspy.load` can
+            restore it.
         hosts: the proposers' names, by node id.
         base: the state to which the demos were added.
         inputs: the fields that the program takes.
@@ -102,18 +107,19 @@ class Selection(msgspec.Struct, frozen=True, kw_only=True):
     kept_base: bool = False
     examples: int = 0
     train: int = 0
+    prompt: str | None = None
 
     @property
     def state(self) -> dict[str, Any]:
         """The state to use: the base with the selected demos, or the unchanged base if that is clearly better."""
-        return dict(self.base) if self.kept_base else {**self.base, "demos": self.demos}
+        return dict(self.base) if self.kept_base else in_format({**self.base, "demos": self.demos}, self.prompt)
 
     @property
     def score(self) -> float:
         """100 times the mean score on the scoring set, as in the results of other runs."""
         if self.scores:
             return 100 * self.scores[0]
-        return next((one.score for one in self.sizes if not one.demos), 0.0)
+        return next((one.score for one in self.sizes if not one.demos and one.prompt == self.prompt), 0.0)
 
 
 def of_proof(proof: Proof) -> Selection:
@@ -138,11 +144,13 @@ def of_proof(proof: Proof) -> Selection:
 
 def selection_of(chosen: tuple[Chosen, ...], **how: Any) -> Selection:
     """Build a `Selection` from the chosen candidates; `how` supplies the remaining fields."""
+    demos = [one for one in chosen if fields_of(one.demo) != MARKER]
     return Selection(
-        demos=[fields_of(one.demo) for one in chosen],
-        scores=[one.quality / SCALE for one in chosen],
+        demos=[fields_of(one.demo) for one in demos],
+        scores=[one.quality / SCALE for one in demos],
         digest=result_digest(chosen).hex(),
-        traces=[steps_of(one.trace) for one in chosen],
-        proposers=[one.proposers for one in chosen],
+        traces=[steps_of(one.trace) for one in demos],
+        proposers=[one.proposers for one in demos],
+        prompt=COMPACT if len(demos) < len(chosen) else None,
         **how,
     )

@@ -9,6 +9,7 @@ from typing import NamedTuple, TypeAlias
 
 from consensus.selection.ranking import MAX_RANKED, Ranked
 from meshnode.evaluation.racing import failure_score
+from meshnode.optimization.format_race import Shape
 
 #: A run's score, or None if the program failed.
 Outcome: TypeAlias = float | None
@@ -20,6 +21,24 @@ class Run(NamedTuple):
 
     example: int
     demos: Positions
+
+
+class Formats(NamedTuple):
+    """The formats that a search tries, as the end of a sequence in each: the `MARKER`'s position, or nothing."""
+
+    endings: Sequence[Positions] = ((),)
+
+    def without_ending(self, sequence: Sequence[int]) -> Positions:
+        """Return the demos in a sequence."""
+        return tuple(at for at in sequence if (at,) not in self.endings)
+
+    def shape_of(self, sequence: Positions) -> Shape:
+        """Return the number of demos and the format of a sequence."""
+        demos = self.without_ending(sequence)
+        return Shape(len(demos), is_default=demos == sequence)
+
+
+ONE_FORMAT = Formats()
 
 
 def race_scores(outcomes: Mapping[Run, Outcome], demos: Positions, examples: Iterable[int]) -> list[float]:

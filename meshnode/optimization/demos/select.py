@@ -14,6 +14,7 @@ from meshnode.core.run_warnings import collect_warnings
 from meshnode.errors import MeshError
 from meshnode.evaluation.dataset import Examples, with_encoding
 from meshnode.evaluation.run_writer import open_run, with_stored_budget
+from meshnode.evaluation.scheduler.code_view import view_with_formats
 from meshnode.mesh import Caller, Mesh, State
 from meshnode.optimization.demos.choose import Host
 from meshnode.optimization.demos.journal import SignedMessageLog
@@ -30,6 +31,7 @@ from meshnode.optimization.demos.result import Selection
 from meshnode.optimization.demos.round_spec import RoundSpec
 from meshnode.optimization.demos.selection_run import SelectionRun
 from meshnode.optimization.demos.validator import Validator
+from meshnode.programs.prompt_format import names_format
 
 #: (program, options) -> the context of a run: its view of the mesh, and the options with the node's defaults.
 RunScope: TypeAlias = Callable[[str, Mapping[str, Any]], AbstractAsyncContextManager[tuple[Mesh, Mapping[str, Any]]]]
@@ -111,6 +113,8 @@ class Demos:
         async with self._scope(program, options) as (mesh, completed):
             arguments = await with_promoted_base(mesh, program, completed)
             request = await with_stored_budget(selection_request(program, arguments))
+            if request.prompt is not None or names_format(request.state):
+                mesh = view_with_formats(mesh, program)
             train = with_encoding(train, options.get("encoding"))
             prepared = await prepare(mesh, program, train, request)
             host = Host(mesh, self._mesh_id(), self._weights_in(), self._board, self._participation.memory_of)

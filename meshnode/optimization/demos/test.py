@@ -29,6 +29,7 @@ from meshnode.optimization.pipeline.split_by_inputs import Inputs
 from meshnode.optimization.pipeline.test import is_worse, measure, run_test, why_worse
 from meshnode.optimization.results import HeldOut
 from meshnode.optimization.verdict import is_in_doubt
+from meshnode.programs.prompt_format import COMPACT, in_format
 
 
 class BaseComparison:
@@ -92,9 +93,9 @@ class BaseComparison:
         return [one for one in RoundData(self._spec, k).scored if self._inputs.group(one) not in seen][:MAX_COMPARED]
 
     def _open(self, examples: Sequence[Example], run: OpenRun | None) -> tuple[BatchedEvaluation, BatchedEvaluation]:
-        """Return the evaluations of the base and of the demos. They are one if neither has demos."""
+        """Return the evaluations of the base and of the demos. They are one if their prompts are equal."""
         evaluations = self._evaluations
-        states = map(evaluations.state, ({}, {"demos": self.chosen.demos}))
+        states = map(evaluations.state, ({}, in_format({"demos": self.chosen.demos}, self.chosen.prompt)))
         base, best = (
             BatchedEvaluation(
                 self._mesh, self._spec.program, examples, replace(evaluations.settings, state=state), run, trial
@@ -102,7 +103,7 @@ class BaseComparison:
             for trial, state in enumerate(states)
         )
         evaluations.watch(best, base)
-        if self.chosen.demos or self.chosen.has_base:
+        if self.chosen.demos or self.chosen.has_base or self.chosen.prompt == COMPACT:
             return base, best
         return best, best
 

@@ -15,7 +15,7 @@ from meshnode.optimization.demos.result import TriedSize
 from meshnode.usage import Use
 
 
-def tried_size(demos: int, scores: Sequence[float], failed: int, rows: Sequence[Row]) -> TriedSize:
+def tried_size(demos: int, prompt: str | None, scores: Sequence[float], failed: int, rows: Sequence[Row]) -> TriedSize:
     """Summarize one sequence, from all its scores and this node's rows of it. Blocks, since it may load the prices."""
     paid = dict(enumerate(row.uses for row in rows if row.uses and row.error is None and not row.cached))
     judged = {index: judges_of(uses) for index, uses in paid.items()}
@@ -25,6 +25,7 @@ def tried_size(demos: int, scores: Sequence[float], failed: int, rows: Sequence[
     errors = (hide_in_text(summarize(row.error)) for row in rows if row.error is not None)
     return TriedSize(
         demos=demos,
+        prompt=prompt,
         score=percent(math.fsum(scores), len(scores)),
         examples=len(scores),
         prompt_tokens=round(fmean(tokens)) if any(tokens) else None,
@@ -42,15 +43,16 @@ def median_sizes(reports: Iterable[TriedSize]) -> list[TriedSize]:
     """Combine the validators' summaries, the largest size first."""
     by_size = defaultdict(list)
     for one in reports:
-        by_size[one.demos].append(one)
+        by_size[one.demos, one.prompt].append(one)
     combined = []
-    for demos, own in sorted(by_size.items(), reverse=True):
+    for (demos, prompt), own in sorted(by_size.items(), key=lambda item: (item[0][0], item[0][1] or ""), reverse=True):
         tokens = [one.prompt_tokens for one in own if one.prompt_tokens is not None]
         costs = [one.usd_per_1000 for one in own if one.usd_per_1000 is not None]
         examples, score, failed = median_low((one.examples, one.score, one.failed) for one in own)
         combined.append(
             TriedSize(
                 demos=demos,
+                prompt=prompt,
                 score=score,
                 examples=examples,
                 prompt_tokens=median_low(tokens) if tokens else None,

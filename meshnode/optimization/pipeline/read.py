@@ -27,6 +27,7 @@ from meshnode.optimization.pipeline.split_by_inputs import Inputs, find_inputs
 from meshnode.optimization.search_versions import SearchRules
 from meshnode.programs.adapters import Predictor
 from meshnode.programs.nearest_demos import is_retrieval
+from meshnode.programs.prompt_format import COMPACT, DEFAULT
 
 MAX_DATA_BYTES = 12 << 20  # as JSON, of a search for demos alone; a selection's data must fit in one message
 
@@ -35,6 +36,7 @@ INPUTS = "inputs"
 SEEN = "seen_by_base"
 COLUMNS = "columns"
 FIELDS = "demo_fields"
+FORMATS = "prompt_formats"  # see `formats_to_try`
 
 _TITLES = {"examples": "data set", "train": "training set", "test": "test set"}
 
@@ -165,6 +167,30 @@ async def precheck(mesh: Mesh, program: str, sets: Sets, request: SearchRequest,
         refuse_gaps([*described.gaps, *function_gaps(request.metric)])
     may_have_types = bool(described.predictors) or not described.is_known
     await precheck_labels(mesh, program, sets.joined(), request.metric, request, may_have_types=may_have_types)
+
+
+def formats_to_try(prompt: str | None, described: Description, stored: Mapping[str, Any] | None) -> tuple[str, ...]:
+    """Return the formats for the option `prompt`, the cheaper one first; none if the program keeps its own.
+
+    Warns of each predictor that cannot be compact. stored: a resumed run's settings.
+    """
+    if stored is not None:
+        return tuple(stored.get(FORMATS, ()))
+    if prompt is None:
+        return ()
+    if described.is_known and described.predictors is None:
+        warn("the program keeps its own prompts, because it is not a DSPy program")
+        return ()
+    if prompt == DEFAULT:
+        return (DEFAULT,)
+    predictors = described.predictors or ()
+    fixed = [one for one in predictors if one.why_not_compact]
+    for one in fixed:
+        subject = "the program" if len(predictors) == 1 else f"the predictor {one.name}"
+        warn(f"{subject} keeps its prompt format, because {one.why_not_compact}")
+    if fixed and len(fixed) == len(predictors):
+        return ()
+    return (COMPACT,) if prompt == COMPACT else (COMPACT, DEFAULT)
 
 
 def identify(

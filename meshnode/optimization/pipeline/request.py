@@ -15,6 +15,7 @@ class SearchRequest(RunRequest, frozen=True, kw_only=True):
 
     seed: int
     test_share: float
+    prompt: str | None
     test: Examples | None
     teacher: str | Teaching | None
     metric: str | Metric = "exact"

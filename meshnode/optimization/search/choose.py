@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from msgspec.structs import replace
@@ -13,6 +13,7 @@ from meshnode.core.run_warnings import warn_of_outcome
 from meshnode.models.request_types import Backend
 from meshnode.optimization.demo_kinds import LARGER_SET
 from meshnode.optimization.demo_sizes import DemoSizes, with_fixed_demos
+from meshnode.optimization.format_trials import FormatTrials, in_leading_format, leading_formats
 from meshnode.optimization.mutation import further_candidates
 from meshnode.optimization.reflective.side_runs import SideRuns
 from meshnode.optimization.reflective.strategy import Gepa
@@ -24,7 +25,7 @@ from meshnode.optimization.search.fit import fit_examples, fit_teacher
 from meshnode.optimization.search.races import Races
 from meshnode.optimization.search.recorder import TrialRecorder
 from meshnode.optimization.search.trials import BASE, Trials
-from meshnode.optimization.search_space import Candidate, Trial
+from meshnode.optimization.search_space import Candidate, Space, Trial, best_of
 from meshnode.optimization.signal_check import SignalCheck
 from meshnode.optimization.strategies import Strategy
 from meshnode.optimization.teacher import Teacher, taught, within_mix
@@ -52,6 +53,7 @@ class Stages:
         self._races = races
         self._signal = signal
         self._strategy = context.prepared.strategy
+        self._formats: Mapping[str | None, str] = {}  # by model, once they are chosen
 
     async def run(self, models: Backend | None) -> None:
         """Try candidates until there are no more. Raises BudgetUsedUp if that ends first. models: sends reflections."""
@@ -62,7 +64,8 @@ class Stages:
         start = await self._prepare_demos(base)
         if isinstance(self._strategy, Gepa):
             self._strategy.attach(self._side_runs(models))
-        if self._context.prepared.sizes is None or self._request.has_second_stage:
+        varies = bool(self._space.axes) or isinstance(self._strategy, Gepa)
+        if varies and (self._context.prepared.sizes is None or self._request.has_second_stage):
             await self._follow(self._strategy, start)
         await self._check_outcome()
 
@@ -79,10 +82,25 @@ class Stages:
             space = with_fixed_demos(taught(self._space, self._trials.finished()), best.candidate.state)
             self._strategy = make_strategy(space, self._request)
             return best
-        if self._space.teaches_first:
-            await self._follow(Teacher(self._space, self._request.options), base)
-            self._strategy = make_strategy(taught(self._space, self._trials.finished()), self._request)
-        return base
+        space = self._space
+        if space.teaches_first:
+            await self._follow(Teacher(space, self._request.options), base)
+            space = taught(space, self._trials.finished())
+            self._strategy = make_strategy(space, self._request)
+        return await self._choose_format(space) if space.formats else base
+
+    async def _choose_format(self, space: Space) -> Trial:
+        """Race the formats, and return the best trial that has one of them, or else the base."""
+        first_number = len(self._trials.done)
+        stage = FormatTrials(space, self._request.seed, first_number)
+        usual_rule = self._races.rule
+        if self._request.race:
+            self._races.use_rule(stage.rule)
+        trials = await self._try_next(list(stage.candidates.values()))
+        self._races.use_rule(usual_rule)
+        self._formats = leading_formats(trials)
+        complete = [one for one in trials if not one.dropped]
+        return best_of(complete) if complete else self._trials.done[BASE]
 
     async def _choose_size(self, sizes: DemoSizes, base: Trial) -> Trial:
         """Return the best trial among the sizes and the nearest examples. If costs count, their rules race these."""
@@ -91,6 +109,7 @@ class Stages:
             self._races.use_rule(sizes.rule)
         await self._follow(sizes, base)
         self._races.use_rule(usual_rule)
+        self._formats = leading_formats(self._trials.finished()[1:])
         for trial in self._trials.finished():
             if trial.number != BASE and trial.is_scored and trial.has_failed:
                 warn_of_outcome(f"{trial.candidate.note} failed on every example: {trial.error}")
@@ -124,7 +143,8 @@ class Stages:
         for number, candidate in enumerate(proposed[:trials_left], start=first_number):
             if candidate.collect:
                 candidate = replace(candidate, collect=candidate.collect[: self._budget.sample.taught])
-            candidates[number] = within_mix(candidate, self._space, self._trials.finished())
+            limited = within_mix(candidate, self._space, self._trials.finished())
+            candidates[number] = in_leading_format(limited, self._formats)
         if not candidates:
             return []
         return await self._races.try_all(candidates)

@@ -7,6 +7,7 @@ from typing import NamedTuple
 
 from meshnode.core.run_warnings import warn
 from meshnode.evaluation.racing import Rule, score_all
+from meshnode.optimization.ladder import AUTO
 from meshnode.optimization.pipeline.fit import (
     AFFORDABLE,
     FULL_PASSES,
@@ -105,7 +106,7 @@ def _allows_sample(context: SearchContext, whole: Sample) -> bool:
 def _passes(request: OptimizationRequest, rule: Rule) -> int:
     """Return how many candidates the budget should score in full."""
     if request.only_chooses_size:
-        return LADDER_PASSES
+        return 2 * LADDER_PASSES if request.prompt == AUTO else LADDER_PASSES
     if rule is score_all:
         return FULL_PASSES
     return RACE_PASSES
