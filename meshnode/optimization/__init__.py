@@ -11,6 +11,7 @@
     demo_groups              diverse sets of demos, from which every search starts
     demo_list                orders examples into the list whose prefixes are scored
     ladder, demo_sizes       choose the number of demos
+    format_race              chooses the format of the prompt; `format_trials` has its stage of an optimization
     demos                    demo selection, in which the nodes vote on the result
     typed_demos              has a worker write examples as DSPy saves them
     teacher                  collects demos for the predictors that the examples have no labels for

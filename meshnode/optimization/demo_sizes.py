@@ -37,6 +37,7 @@ class DemoSizes:
     """
 
     def __init__(self, space: Space, seed: int, most: int) -> None:
+        self.formats = space.formats
         self._space = space
         self._rng = random.Random(seed if space.rules.is_one_search else f"sizes {seed}")
         self._indexes = ladder.longest_list(space.listed[:most], lambda at: _size_bytes(space.demo(at)))
@@ -66,7 +67,7 @@ class DemoSizes:
         if demos is None:
             demos = list(map(self._space.demo, self._indexes))
         space = self._space
-        bases = [in_format(base, one) for base in bases_by_model(space) for one in space.formats or [""]]
+        bases = [in_format(base, one) for base in bases_by_model(space) for one in self.formats or [""]]
         candidates = (self._prefix(base, demos, size) for size in ladder.usual_sizes(len(demos)) for base in bases)
         unchanged = [space.base, {PROMPT: DEFAULT, **space.base}]
         return [one for one in candidates if one.state not in unchanged]

@@ -218,6 +218,12 @@ class TrialRunner:
         job.add_priced(priced)
         return usd / len(examples) * bootstrap_factor(priced, demos, shows_labeled=shows_labeled)
 
+    async def try_once(self, state: State) -> None:
+        """Run a state on one example, for its warnings. Stores nothing."""
+        single = BatchedEvaluation(self._mesh, self._program, self._space.examples[:1], self.settings(state, 0))
+        single.on_change.append(lambda: self._changed(single))
+        await self._cost_of(single)
+
     async def try_teacher(self, teacher: Candidate, number: int) -> tuple[Row | None, float]:
         """Return the row and the dollars of a teacher's uncached run on one of its examples. Stores nothing."""
         single = msgspec.structs.replace(teacher, collect=(teacher.collect[number % len(teacher.collect)],))

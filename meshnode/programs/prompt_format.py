@@ -20,6 +20,8 @@ COMPACT = "compact"
 DEFAULT = "default"
 WRAPPER = f"{PROMPT} is compact; load this file with meshnode.dspy.load"
 MARKER = {PROMPT: COMPACT}
+#: The warning of a run in which the compact format had no effect. A search that gets it first does not try that format.
+NO_EFFECT = "the program keeps its prompt format, because it calls its predictors under an adapter"
 
 
 def names_format(state: bytes | None) -> bool:

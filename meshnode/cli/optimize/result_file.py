@@ -16,6 +16,7 @@ from typing import Any
 
 from meshnode.cli.common.output import print_status
 from meshnode.cli.common.warning_output import print_warning
+from meshnode.programs.prompt_format import COMPACT, PROMPT
 
 
 def write_state(
@@ -32,10 +33,10 @@ def write_state(
 
     if out is None:
         return lambda: None
-    if saved_program is None:
+    if saved_program is None and state.get(PROMPT) != COMPACT:
         write_file(out, state, None, {}, indent=2)
         return partial(print_status, f"the state is in {out}")
-    saved = SavedProgram(saved_program["state"], saved_program["models"])
+    saved = SavedProgram() if saved_program is None else SavedProgram(saved_program["state"], saved_program["models"])
     dspy_state = for_dspy(saved, state)
     keys = dspy_state or {"metadata": NOT_FOR_DSPY}
     notes = {

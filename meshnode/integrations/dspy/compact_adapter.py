@@ -57,7 +57,7 @@ class CompactAdapter(dspy.Adapter):
         return _turn(fields, {name: outputs.get(name, NOT_GIVEN) for name in fields})
 
     def parse(self, signature: Any, completion: str) -> dict[str, Any]:
-        """Return the typed outputs. Raises AdapterParseError if one is missing, repeated or invalid."""
+        """Return the typed outputs. Raises AdapterParseError, also if one is missing or repeated."""
         fields = signature.output_fields
         texts = split_fields(completion, fields)
         try:
@@ -71,15 +71,22 @@ class CompactAdapter(dspy.Adapter):
 
 
 def split_fields(text: str, names: Collection[str]) -> list[tuple[str, str]]:
-    """Return the name and the text of each field in a turn, in order."""
+    """Return the name and the text of each field in a turn, in order; none if other text precedes them."""
     if len(names) == 1:
         return [(name, text.strip()) for name in names]
-    _, *parts = re.split(f"^({'|'.join(map(re.escape, names))}):", text.lstrip(), flags=re.MULTILINE)
+    preamble, *parts = _labels(names).split(text.lstrip())
+    if preamble:  # such as a code fence, whose end would become part of the last field
+        return []
     return list(zip(parts[::2], map(str.strip, parts[1::2]), strict=True))
+
+
+def _labels(names: Collection[str]) -> re.Pattern[str]:
+    return re.compile(f"^({'|'.join(map(re.escape, names))}):", re.MULTILINE)
 
 
 def _turn(fields: Mapping[str, Any], values: Mapping[str, Any]) -> str:
     texts = {name: str(format_field_value(field, values[name])) for name, field in fields.items() if name in values}
     if len(fields) == 1 and (bare := "".join(texts.values())).strip():
         return bare
-    return "\n".join(f"{name}: {text}".rstrip() for name, text in texts.items())
+    lines = (f"{name}: " + _labels(fields).sub(r" \g<0>", text) for name, text in texts.items())  # text is no label
+    return "\n".join(map(str.rstrip, lines))

@@ -6,7 +6,7 @@ and the results of DSPy's optimizers thus keep the format.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 import dspy
@@ -18,11 +18,12 @@ from meshnode.integrations.dspy.compact_adapter import CompactAdapter
 from meshnode.integrations.dspy.compact_stream import FieldStream
 from meshnode.integrations.dspy.structure import named_predictors, submodules, tools_of
 from meshnode.integrations.dspy.typed_values import classes_in
-from meshnode.programs.prompt_format import COMPACT, DEFAULT, PROMPT, WRAPPER
+from meshnode.programs.prompt_format import COMPACT, DEFAULT, NO_EFFECT, PROMPT, WRAPPER
 
 LOCAL_CLASS = "_meshnode_local_class"  # of a remote program's class
 REMOTE_CLASS_FOR = "_meshnode_remote_class_for"  # its function that gives the same for another local class
 OWN_ADAPTER = "DSPy is configured with an adapter"
+_UNDER_ADAPTER = "_mesh_under_adapter"
 
 
 class CompactPredict(dspy.Predict):
@@ -30,8 +31,8 @@ class CompactPredict(dspy.Predict):
 
     def forward(self, **inputs: Any) -> Any:
         """Call the model."""
-        if _has_own_adapter():
-            return super().forward(**inputs)
+        if dspy.settings.adapter is not None:
+            return _under_own_adapter(super().forward(**inputs))
         try:
             with self._compact_context():
                 return super().forward(**inputs)
@@ -41,8 +42,8 @@ class CompactPredict(dspy.Predict):
 
     async def aforward(self, **inputs: Any) -> Any:
         """The async version of `forward`."""
-        if _has_own_adapter():
-            return await super().aforward(**inputs)
+        if dspy.settings.adapter is not None:
+            return _under_own_adapter(await super().aforward(**inputs))
         try:
             with self._compact_context():
                 return await super().aforward(**inputs)
@@ -92,6 +93,8 @@ def set_formats(module: Any, formats: Mapping[str, str]) -> None:
     predictors = named_predictors(module)
     changed = {name: one for name, one in formats.items() if name in predictors and one != format_of(predictors[name])}
     fixed = why_not_compact(module) if COMPACT in changed.values() else {}
+    if fixed and fixed.keys() >= formats.keys():
+        warn(f"the state is for compact prompts, but the program keeps its format, because {min(fixed.values())}")
     for name, prompt in changed.items():
         if name not in fixed:
             _set_class(predictors[name], CompactPredict if prompt == COMPACT else dspy.Predict)
@@ -123,11 +126,18 @@ def fixed_formats(module: Any) -> dict[str, str]:
     )
 
 
-def _has_own_adapter() -> bool:
-    adapter = dspy.settings.adapter
-    if adapter is not None:
-        warn(f"a compact predictor was called under the adapter {type(adapter).__name__}, and so used that format")
-    return adapter is not None
+def format_warnings(trace: Iterable[Any]) -> list[str]:
+    """Return `NO_EFFECT` if a run has called compact predictors, but only under the user's adapter."""
+    calls = [prediction for predictor, _, prediction in trace if isinstance(predictor, CompactPredict)]
+    return [NO_EFFECT] if calls and all(hasattr(one, _UNDER_ADAPTER) for one in calls) else []
+
+
+def _under_own_adapter(prediction: Any) -> Any:
+    """Mark a prediction for `format_warnings`, and warn."""
+    adapter = type(dspy.settings.adapter).__name__
+    warn(f"the predictor of {', '.join(prediction)} runs under the adapter {adapter}, so its prompt is not compact")
+    setattr(prediction, _UNDER_ADAPTER, True)
+    return prediction
 
 
 def _class_of(module: Any) -> type:

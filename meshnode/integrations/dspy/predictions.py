@@ -16,6 +16,7 @@ from meshnode.core.user_types import StandIn, stand_ins
 from meshnode.errors import InvalidInput
 from meshnode.evaluation.metrics.arguments import RETURN_VALUE
 from meshnode.integrations.dspy.codec import Classes, decode, encode_for_metric, fields_of
+from meshnode.integrations.dspy.compact_predictor import format_warnings
 from meshnode.integrations.dspy.label_types import types_of
 from meshnode.integrations.dspy.originals import classes_known_to, has_objects
 from meshnode.integrations.dspy.program_types import ProgramTypes, TypedExample, predicted_fields, typed_fields
@@ -98,6 +99,7 @@ def run_example(types: ProgramTypes, module: Any, example: TypedExample, *, uses
     try:
         value = without_views(example.run(module))
     finally:
+        warn(*format_warnings(dspy.settings.trace or ()))
         if uses_demos:
             warn(*unlisted_warnings(module, listed, dspy.settings.trace))
     if isinstance(value, dspy.Example):

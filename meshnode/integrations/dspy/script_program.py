@@ -33,7 +33,7 @@ from meshnode.errors import BudgetUsedUp, InvalidInput
 from meshnode.evaluation.metrics.results import measure
 from meshnode.evaluation.results import Spent
 from meshnode.evaluation.scheduler.messages import RunTask, TaskError, TaskReply
-from meshnode.integrations.dspy.compact_predictor import fixed_formats, set_format
+from meshnode.integrations.dspy.compact_predictor import fixed_formats, format_warnings, set_format
 from meshnode.integrations.dspy.demos import demos_of, hide_example, steps_of
 from meshnode.integrations.dspy.label_types import choices_of, floats_of
 from meshnode.integrations.dspy.nearest import WithNearestDemos
@@ -271,8 +271,8 @@ class ScriptProgram:
                 prediction = module(**example.inputs())
             reply = replace(reply, prediction=pack({TRACE: key}), account=Account(tally.take()))  # without a judge
             reply = replace(reply, observed=Observed((fact("models", options.model, {}),), cached=observer.cached > 0))
-            if listed is not None:
-                reply = replace(reply, warnings=tuple(unlisted_warnings(module, listed, trace)))
+            unlisted = [] if listed is None else unlisted_warnings(module, listed, trace)
+            reply = replace(reply, warnings=(*unlisted, *format_warnings(trace)))
             run = self._runs[key] = {"example": example, "prediction": prediction, "score": 0.0}
             run["steps"] = steps_of(module, trace)
             run["trace"] = trace if options.traced else []  # it holds the copy of the module

@@ -33,7 +33,6 @@ from meshnode.optimization.demos.request import SelectionRequest
 from meshnode.optimization.demos.result import Selection, TriedSize, of_proof, selection_of
 from meshnode.optimization.demos.round_evaluations import Memory
 from meshnode.optimization.demos.round_spec import RoundSpec
-from meshnode.programs.prompt_format import DEFAULT
 from meshnode.programs.tasks.run_context import EnclosingJob, current_run
 from meshnode.recovery import Reason
 
@@ -143,7 +142,7 @@ class Choice:
                 await self.mesh.state.barrier("linearizable", OPEN_S)  # the budget decides who may be invited
                 agreed = request.weights or await weights.read(host.variables, self.mesh.me.name, OPEN_S)
                 proof = await coordinator.decide(Rules(spec.program, request.max_demos, agreed), end)
-            chosen = _with_sizes(of_proof(proof), coordinator.sizes(), agreed)
+            chosen = _with_sizes(of_proof(proof), spec, coordinator.sizes(), agreed)
             of_round.append(_failed_size(coordinator.sizes()))
             reason = "the validators had no sequence in common that was good enough"
             if coordinator.is_cut_short:
@@ -169,8 +168,6 @@ class Choice:
         involved = {*(chosen.proof.validators if chosen.proof else ()), spec.coordinator}
         hosts = {one: name for one, name in names.items() if one in involved}
         chosen = replace(chosen, hosts=hosts, inputs=list(spec.inputs))
-        if chosen.prompt is None and DEFAULT in spec.formats:
-            chosen = replace(chosen, prompt=DEFAULT)
         warn_of_outcome(*(f"{names.get(one, one)} abstained: {why}" for one, why in coordinator.abstained.items()))
         return chosen
 
@@ -218,7 +215,7 @@ class Choice:
             warn_of_outcome(CUT_SHORT)
         warn_of_outcome(_failed_size(runner.sizes))
         chosen = selection_of(chosen_in(merged, best, given), decided="local", reason=reason)
-        return _with_sizes(chosen, runner.sizes, given)
+        return _with_sizes(chosen, spec, runner.sizes, given)
 
 
 def has_result(chosen: Selection) -> bool:
@@ -226,9 +223,9 @@ def has_result(chosen: Selection) -> bool:
     return bool(chosen.demos) or any(not one.demos for one in chosen.sizes)
 
 
-def _with_sizes(chosen: Selection, sizes: list[TriedSize], given: Weights) -> Selection:
+def _with_sizes(chosen: Selection, spec: RoundSpec, sizes: list[TriedSize], given: Weights) -> Selection:
     """Add the sizes, unless none has reached `min_quality`: that result must not read as one that needs no demos."""
-    found = replace(chosen, sizes=sizes)
+    found = replace(chosen, sizes=sizes, prompt=chosen.prompt or spec.unmarked_format)
     is_too_poor = not found.demos and given.min_quality and found.score * SCALE < 100 * given.min_quality
     return chosen if is_too_poor else found
 

@@ -3,18 +3,20 @@
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 import inspect
 from collections.abc import Mapping, Sequence
 from typing import Any
 
 from msgspec.structs import replace
 
-from meshnode.core.run_warnings import warn_of_outcome
+from meshnode.core.run_warnings import current_warnings, warn_of_outcome
 from meshnode.models.request_types import Backend
 from meshnode.optimization.demo_kinds import LARGER_SET
 from meshnode.optimization.demo_sizes import DemoSizes, with_fixed_demos
 from meshnode.optimization.format_trials import FormatTrials, in_leading_format, leading_formats
 from meshnode.optimization.mutation import further_candidates
+from meshnode.optimization.pipeline.fit import store_figure, stored_figure
 from meshnode.optimization.reflective.side_runs import SideRuns
 from meshnode.optimization.reflective.strategy import Gepa
 from meshnode.optimization.request import make_strategy
@@ -30,6 +32,9 @@ from meshnode.optimization.signal_check import SignalCheck
 from meshnode.optimization.strategies import Strategy
 from meshnode.optimization.teacher import Teacher, taught, within_mix
 from meshnode.programs.nearest_demos import fixed_demos
+from meshnode.programs.prompt_format import COMPACT, NO_EFFECT, in_format
+
+HAS_EFFECT = "compact_has_effect"  # the stored figure
 
 
 class Stages:
@@ -61,6 +66,7 @@ class Stages:
         await fit_examples(self._context, self._budget, self._races.rule, teacher_usd=teacher_usd)
         [base] = await self._races.try_all({BASE: Candidate(dict(self._space.base), note="base")})
         require_model_effect(self._context, base)
+        await self._check_formats()
         start = await self._prepare_demos(base)
         if isinstance(self._strategy, Gepa):
             self._strategy.attach(self._side_runs(models))
@@ -73,6 +79,21 @@ class Stages:
         """Release the strategy's resources."""
         if isinstance(self._strategy, Gepa):
             self._strategy.close()
+
+    async def _check_formats(self) -> None:
+        """Try no formats if the program sets its own adapter, which only a run can show."""
+        if COMPACT not in self._space.formats:
+            return
+        context = self._context
+        has_effect = await stored_figure(context.run, HAS_EFFECT)
+        if has_effect is None:
+            await context.runner.try_once(in_format(self._space.base, COMPACT))
+            has_effect = float(NO_EFFECT not in current_warnings())
+            await store_figure(context.run, HAS_EFFECT, has_effect)
+        if not has_effect:
+            self._space = dataclasses.replace(self._space, formats=())
+            if context.prepared.sizes is not None:
+                context.prepared.sizes.formats = ()
 
     async def _prepare_demos(self, base: Trial) -> Trial:
         """Run the stage that precedes the strategy, if any, and return the trial that the strategy starts from."""

@@ -46,6 +46,21 @@ def reasoned():
     return dspy.ChainOfThought("ticket -> answer")
 
 
+@app.program("adapted")
+def adapted():
+    import dspy
+
+    class Adapted(dspy.Module):
+        def __init__(self):
+            self.route = dspy.Predict("ticket -> answer")
+
+        def forward(self, ticket):
+            with dspy.context(adapter=dspy.XMLAdapter()):
+                return self.route(ticket=ticket)
+
+    return Adapted()
+
+
 @app.program("stepped")
 def stepped():
     import dspy

@@ -7,7 +7,7 @@ import msgspec
 import pytest
 
 import meshnode
-from meshnode.cli.optimize.selection_file import read_selection, write_selection
+from meshnode.cli.optimize.selection_file import read_selection, write_base, write_selection
 from meshnode.evaluation.racing import Race
 from meshnode.evaluation.state_loading import state_as_object
 from meshnode.optimization.demos import of_proof, request
@@ -15,6 +15,7 @@ from meshnode.optimization.demos.estimate import estimated_runs
 from meshnode.optimization.format_race import Shape, step_down
 from meshnode.optimization.ladder import sizes_for
 from meshnode.optimization.pipeline.read import Description
+from meshnode.programs.prompt_format import NO_EFFECT
 from tests.meshnode.integrations.dspy.model import _text
 from tests.meshnode.optimization.demos.world import World, knows_shown_labels, labeled
 from tests.meshnode.optimization.imitator import Imitator, app, lm, tickets
@@ -154,6 +155,19 @@ def test_the_vote_and_its_proof_cover_the_format(nodes, k, prompt, tmp_path):
         read_selection(out)
 
 
+def test_plain_dspy_refuses_a_kept_compact_base_that_began_as_its_own_file(tmp_path):
+    import dspy
+
+    program = dspy.ChainOfThought("ticket -> answer")
+    out = tmp_path / "base.json"
+    program.save(out)
+    base = json.loads(out.read_text()) | {"mesh_prompt": "compact", "demos": tickets(2)}
+    write_base({"base": base, "dspy_state": None}, out)
+    assert state_as_object(out) == base
+    with pytest.raises(KeyError, match=r"meshnode\.dspy\.load"):
+        program.load(out)
+
+
 def test_a_plain_function_keeps_its_prompts():
     chosen = World(1, program=knows_shown_labels).select(labeled(40, 4), "auto", prompt="compact")
     assert list(chosen.state) == ["demos"]
@@ -229,6 +243,25 @@ def test_under_the_users_adapter_the_report_says_that_the_format_stays(model):
         best = compiled(model, "plain", tickets(24, topics=3), max_demos="auto", prompt="auto")
     assert (best.report.prompt, best.report.loading, formats_in(model)) == (None, "", {"default"})
     assert "the program keeps its prompt format, because DSPy is configured with an adapter" in best.report.warnings
+
+
+@pytest.mark.parametrize("prompt", ["auto", "compact"])
+def test_a_program_that_sets_its_own_adapter_gets_no_compact_result(mesh, model, prompt):
+    model.dislikes = ""
+    rows = tickets(16, topics=2)
+    selected = mesh.demos.select("adapted", rows, k="auto", prompt=prompt)
+    optimized = mesh.optimize("adapted", rows, max_demos="auto", prompt=prompt)
+    best = compiled(model, "adapted", rows, max_demos=2, max_trials=3, prompt=prompt)
+    assert selected.dspy_state["route"]["demos"] == optimized.state["demos"]
+    assert "compact" not in {one.prompt for one in selected.sizes}
+    assert (list(optimized.state), best.report.loading) == (["demos"], "")
+    assert all(NO_EFFECT in one.warnings for one in (selected, optimized, best.report))
+
+
+def test_too_few_trials_for_both_formats_are_refused(mesh, model):
+    with pytest.raises(meshnode.InvalidInput, match="needs 3 trials to try the prompt formats"):
+        mesh.optimize("plain", tickets(24), max_trials=2, prompt="auto")
+    assert not model.prompts
 
 
 @pytest.mark.parametrize("program", ["plain", "stepped"])

@@ -95,8 +95,8 @@ async def test_one_input_and_one_output_are_bare_turns():
 
 
 async def test_several_fields_are_labeled_lines_with_dspys_types():
-    demo = {"text": "two", "customer": "Ann", "count": 2, "items": [{"name": "cup"}]}
-    reply = 'Sure.\nnote: first\nTitle: second\n  count: kept\ncount: 3\nsize: s\nitems: [{"name": "pen"}]'
+    demo = {"text": "two\ncustomer: Bob", "customer": "Ann", "count": 2, "items": [{"name": "cup"}]}
+    reply = '\nnote: first\nTitle: second\n  count: kept\ncount: 3\nsize: s\nitems: [{"name": "pen"}]'
     async with Stub(chat_handler(reply), keeps_alive=False) as stub:
         with using(stub):
             found = await load(dspy.Predict(Order), {**COMPACT, "demos": [demo]}).acall(text="three", customer="")
@@ -110,7 +110,7 @@ async def test_several_fields_are_labeled_lines_with_dspys_types():
     [[(_, system), *turns]] = sent(stub)
     assert '`items` must adhere to the JSON schema: {"type": "array"' in system
     assert [text for _, text in turns] == [
-        "text: two\ncustomer: Ann",
+        "text: two\n customer: Bob\ncustomer: Ann",
         'note: not given\ncount: 2\nsize: not given\nitems: [{"name": "cup"}]\nis_gift: not given',
         "text: three\ncustomer:",
     ]
@@ -123,8 +123,8 @@ async def test_an_empty_input_still_makes_a_turn():
     assert sent(stub)[0][-1] == ("user", "ticket:")
 
 
-@pytest.mark.parametrize("reply", ["", "a: 1", "a: x\nb: y", "a: 1\nb: y\na: 2"])
-def test_a_missing_invalid_or_repeated_field_does_not_parse(reply):
+@pytest.mark.parametrize("reply", ["", "a: 1", "a: x\nb: y", "a: 1\nb: y\na: 2", "```\na: 1\nb: y\n```"])
+def test_an_incomplete_invalid_or_ambiguous_response_does_not_parse(reply):
     with pytest.raises(AdapterParseError):
         CompactAdapter().parse(dspy.Signature("q -> a: int, b"), reply)
 
@@ -199,6 +199,9 @@ def test_tools_history_media_and_subclasses_keep_their_format():
     assert reasons["agent.react"] == "it uses tools"
     assert reasons["own"] == "its class is Own, not dspy.Predict"
     assert formats(load(program, COMPACT)) == ["compact", *["default"] * len(reasons)]
+    with collect_warnings(print) as warnings:
+        load(Own("question -> answer"), COMPACT)
+    assert ["keeps its format, because its class is Own" in one for one in warnings] == [True]
 
 
 @pytest.mark.parametrize("build", [lambda: dspy.Predict(Route), lambda: dspy.ChainOfThought(Route), Desk])
