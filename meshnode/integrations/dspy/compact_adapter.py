@@ -59,7 +59,7 @@ class CompactAdapter(dspy.Adapter):
     def parse(self, signature: Any, completion: str) -> dict[str, Any]:
         """Return the typed outputs. Raises AdapterParseError, also if one is missing or repeated."""
         fields = signature.output_fields
-        texts = split_fields(completion, fields)
+        texts = _split_fields(completion, fields)
         try:
             values = {name: parse_value(text, fields[name].annotation) for name, text in texts}
         except ValueError as error:
@@ -70,17 +70,18 @@ class CompactAdapter(dspy.Adapter):
         return completed
 
 
-def split_fields(text: str, names: Collection[str]) -> list[tuple[str, str]]:
+def _split_fields(text: str, names: Collection[str]) -> list[tuple[str, str]]:
     """Return the name and the text of each field in a turn, in order; none if other text precedes them."""
     if len(names) == 1:
         return [(name, text.strip()) for name in names]
-    preamble, *parts = _labels(names).split(text.lstrip())
+    preamble, *parts = labels_of(names).split(text.lstrip())
     if preamble:  # such as a code fence, whose end would become part of the last field
         return []
     return list(zip(parts[::2], map(str.strip, parts[1::2]), strict=True))
 
 
-def _labels(names: Collection[str]) -> re.Pattern[str]:
+def labels_of(names: Collection[str]) -> re.Pattern[str]:
+    """Return the pattern of the start of these fields. Its group is the name."""
     return re.compile(f"^({'|'.join(map(re.escape, names))}):", re.MULTILINE)
 
 
@@ -88,5 +89,5 @@ def _turn(fields: Mapping[str, Any], values: Mapping[str, Any]) -> str:
     texts = {name: str(format_field_value(field, values[name])) for name, field in fields.items() if name in values}
     if len(fields) == 1 and (bare := "".join(texts.values())).strip():
         return bare
-    lines = (f"{name}: " + _labels(fields).sub(r" \g<0>", text) for name, text in texts.items())  # text is no label
+    lines = (f"{name}: " + labels_of(fields).sub(r" \g<0>", text) for name, text in texts.items())  # text is no label
     return "\n".join(map(str.rstrip, lines))

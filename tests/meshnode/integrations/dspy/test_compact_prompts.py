@@ -3,6 +3,10 @@
 import asyncio
 import enum
 import json
+from collections import defaultdict
+from contextlib import suppress
+from itertools import batched
+from types import SimpleNamespace
 from typing import Literal
 
 import cloudpickle
@@ -18,6 +22,7 @@ from meshnode.core.run_warnings import collect_warnings
 from meshnode.dspy import load
 from meshnode.integrations.dspy.compact_adapter import CompactAdapter
 from meshnode.integrations.dspy.compact_predictor import format_of, why_not_compact
+from meshnode.integrations.dspy.compact_stream import FieldStream
 from meshnode.integrations.dspy.compiled_state import apply_state, state_of
 from tests.meshnode.integrations.dspy.conftest import examples
 from tests.meshnode.integrations.dspy.model import _text
@@ -175,6 +180,29 @@ async def test_a_stream_has_the_same_prompt_and_each_fields_text(is_async):
         ("answer", "", True),
     ]
     assert "".join(one.choices[0].delta.content or "" for one in raw) == "".join(words)
+
+
+@given(st.lists(st.sampled_from(["a", "b", "ab", ":", "\n", " ", "x", "\nab:"])), st.integers(1, 5))
+def test_streamed_fields_equal_the_parsed_ones_however_the_response_is_divided(parts, size):
+    signature = dspy.Signature("q -> a, ab")
+    response = " a:" + "".join(parts)
+    adapter = CompactAdapter()
+    adapter.format_system_message(signature)
+    streamed = defaultdict(str)
+
+    class Collected:
+        async def send(self, value):
+            streamed[value.signature_field_name] += value.chunk
+
+    async def stream():
+        fields = FieldStream(Collected(), [dspy.streaming.StreamListener(name) for name in ("a", "ab")], adapter)
+        for text in [*map("".join, batched(response, size, strict=False)), None]:
+            choice = SimpleNamespace(delta=SimpleNamespace(content=text), finish_reason=None if text else "stop")
+            await fields.send(SimpleNamespace(choices=[choice]))
+
+    asyncio.run(stream())
+    with suppress(AdapterParseError):
+        assert adapter.parse(signature, response) == streamed
 
 
 async def test_the_users_adapter_is_kept_with_a_warning():
