@@ -86,7 +86,7 @@ def take_the_tour(shell: Shell, server: Shell | None, *, validators: int = 3) ->
     selection = shell(SELECT)
     assert "established" in selection
     assert "not established" not in selection, selection
-    assert 'program.load("demos.json")' in selection
+    assert 'meshnode.dspy.load(program, "demos.json")' in selection
     if validators > 1:
         assert f"of {validators}" in shell("meshnode demos verify demos.json")
     (shell.folder / "load.py").write_text(f"import dspy\n{LOAD}")

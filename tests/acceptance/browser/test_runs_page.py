@@ -340,6 +340,20 @@ def test_a_selection_leads_with_its_held_out_score_and_plots_its_sizes(address, 
     assert complaints == []
 
 
+def test_a_selection_that_raced_formats_marks_only_the_chosen_one(address, folder, page, complaints):
+    from playwright.sync_api import expect
+
+    sizes = [SUMMARY["sizes"][1] | {"prompt": prompt} for prompt in ("default", "compact")]
+    with closing(open_runs(f"sqlite:///{folder}/runs.db")) as store:
+        store.create_run("triage", kind="selection", settings={"metric": "exact"}, run_id="raced")
+        store.end_run("raced", "done", SUMMARY | {"sizes": sizes, "prompt": "compact"})
+    visit(page, f"{address}/runs/raced")
+    expect(page.locator("#about-figures")).to_contain_text("prompt formatcompact")
+    expect(page.locator("#size-rows td:first-child")).to_have_text(["16, default", "16, compact"])
+    expect(page.locator("#size-rows .status")).to_have_text(["", "chosen"])
+    assert complaints == []
+
+
 def test_a_run_whose_rows_all_failed_is_not_shown_as_done(address, folder, page, complaints):
     from playwright.sync_api import expect
 
