@@ -218,9 +218,9 @@ class TrialRunner:
         job.add_priced(priced)
         return usd / len(examples) * bootstrap_factor(priced, demos, shows_labeled=shows_labeled)
 
-    async def try_once(self, state: State) -> None:
+    async def try_once(self, state: State, example: Mapping[str, Any]) -> None:
         """Run a state on one example, for its warnings. Stores nothing."""
-        single = BatchedEvaluation(self._mesh, self._program, self._space.examples[:1], self.settings(state, 0))
+        single = BatchedEvaluation(self._mesh, self._program, [example], self.settings(state, 0))
         single.on_change.append(lambda: self._changed(single))
         await self._cost_of(single)
 

@@ -20,8 +20,9 @@ COMPACT = "compact"
 DEFAULT = "default"
 WRAPPER = f"{PROMPT} is compact; load this file with meshnode.dspy.load"
 MARKER = {PROMPT: COMPACT}
-#: The warning of a run in which the compact format had no effect. A search that gets it first does not try that format.
-NO_EFFECT = "the program keeps its prompt format, because it calls its predictors under an adapter"
+# The warnings of a run in which no compact predictor got its outputs from a compact prompt.
+UNDER_ADAPTER = "some runs had no compact prompt, because the program called its predictors under an adapter"
+RETRIED = "some responses to compact prompts did not parse, so those calls were repeated in the default format"
 
 
 def names_format(state: bytes | None) -> bool:

@@ -18,12 +18,12 @@ from meshnode.integrations.dspy.compact_adapter import CompactAdapter
 from meshnode.integrations.dspy.compact_stream import FieldStream
 from meshnode.integrations.dspy.structure import named_predictors, submodules, tools_of
 from meshnode.integrations.dspy.typed_values import classes_in
-from meshnode.programs.prompt_format import COMPACT, DEFAULT, NO_EFFECT, PROMPT, WRAPPER
+from meshnode.programs.prompt_format import COMPACT, DEFAULT, PROMPT, RETRIED, UNDER_ADAPTER, WRAPPER
 
 LOCAL_CLASS = "_meshnode_local_class"  # of a remote program's class
 REMOTE_CLASS_FOR = "_meshnode_remote_class_for"  # its function that gives the same for another local class
 OWN_ADAPTER = "DSPy is configured with an adapter"
-_UNDER_ADAPTER = "_mesh_under_adapter"
+_REASON = "_mesh_not_compact"  # of a prediction; see `format_warnings`
 
 
 class CompactPredict(dspy.Predict):
@@ -38,7 +38,7 @@ class CompactPredict(dspy.Predict):
                 return super().forward(**inputs)
         except AdapterParseError:
             with dspy.context(send_stream=None):  # the first response has been streamed already
-                return super().forward(**inputs)
+                return _marked(super().forward(**inputs), RETRIED)
 
     async def aforward(self, **inputs: Any) -> Any:
         """The async version of `forward`."""
@@ -49,7 +49,7 @@ class CompactPredict(dspy.Predict):
                 return await super().aforward(**inputs)
         except AdapterParseError:
             with dspy.context(send_stream=None):
-                return await super().aforward(**inputs)
+                return _marked(await super().aforward(**inputs), RETRIED)
 
     def dump_state(self, json_mode: bool = True) -> dict[str, Any]:  # DSPy's signature
         """Return the state, in a form that a plain predictor refuses."""
@@ -127,16 +127,19 @@ def fixed_formats(module: Any) -> dict[str, str]:
 
 
 def format_warnings(trace: Iterable[Any]) -> list[str]:
-    """Return `NO_EFFECT` if a run has called compact predictors, but only under the user's adapter."""
-    calls = [prediction for predictor, _, prediction in trace if isinstance(predictor, CompactPredict)]
-    return [NO_EFFECT] if calls and all(hasattr(one, _UNDER_ADAPTER) for one in calls) else []
+    """Return the reasons if a run has called compact predictors, but each ended up in another format."""
+    reasons = [getattr(outputs, _REASON, "") for one, _, outputs in trace if isinstance(one, CompactPredict)]
+    return reasons if all(reasons) else []
 
 
 def _under_own_adapter(prediction: Any) -> Any:
-    """Mark a prediction for `format_warnings`, and warn."""
     adapter = type(dspy.settings.adapter).__name__
     warn(f"the predictor of {', '.join(prediction)} runs under the adapter {adapter}, so its prompt is not compact")
-    setattr(prediction, _UNDER_ADAPTER, True)
+    return _marked(prediction, UNDER_ADAPTER)
+
+
+def _marked(prediction: Any, reason: str) -> Any:
+    setattr(prediction, _REASON, reason)
     return prediction
 
 

@@ -43,12 +43,8 @@ CUT_SHORT = "scoring ran out of time before its last runs; give a longer deadlin
 
 #: The fields of a `RoundSpec` that release 0.7 did not have. They are no part of the key of a job's stored result.
 _LATER_FIELDS = ("is_auto", "slots", "runs_ahead", "affordable", "originals", "version", "fields", "groups")
-_OPTIONAL_FIELDS = (
-    "has_threshold",
-    "teaching",
-    "sources",
-    "formats",
-)  # later too, but part of that key if they are set
+#: Later fields too, which are part of that key if they are set.
+_OPTIONAL_FIELDS = ("has_threshold", "teaching", "sources", "formats")
 
 
 class Host(NamedTuple):
@@ -232,10 +228,8 @@ def _with_sizes(chosen: Selection, spec: RoundSpec, sizes: list[TriedSize], give
 
 def _failed_size(sizes: Sequence[TriedSize]) -> str:
     """Return a warning about the first size that failed, if any. The others probably failed alike."""
-    return next(
-        (f"with {size_name(one.demos, one.prompt)}, every example failed: {one.error}" for one in sizes if one.error),
-        "",
-    )
+    failed = (one for one in sizes if one.error)
+    return next((f"with {size_name(one.demos, one.prompt)}, every example failed: {one.error}" for one in failed), "")
 
 
 def _restored(stored: bytes) -> Selection:

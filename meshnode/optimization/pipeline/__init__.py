@@ -4,7 +4,7 @@
     read      reads the examples, and checks them against the program; `read_sample` samples a large file
     split     divides them into a scoring set, a source of demos and a test: `split_by_inputs` keeps copies together,
               `split_near_copies` finds those, and `split_earlier` divides as a stored run of an earlier version does
-    fit       prices a run, and stores how many the budget covers
+    fit       prices a run, and stores how many the budget covers; `format_check` finds a prompt format without effect
     choose    has two forms: `search.choose` races on one coordinator, and `demos.choose` has validators vote
     test      measures the result against the base
     report    words the held-out score and the gain

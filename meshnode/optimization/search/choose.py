@@ -6,17 +6,18 @@ import asyncio
 import dataclasses
 import inspect
 from collections.abc import Mapping, Sequence
+from functools import partial
 from typing import Any
 
 from msgspec.structs import replace
 
-from meshnode.core.run_warnings import current_warnings, warn_of_outcome
+from meshnode.core.run_warnings import warn_of_outcome
 from meshnode.models.request_types import Backend
 from meshnode.optimization.demo_kinds import LARGER_SET
 from meshnode.optimization.demo_sizes import DemoSizes, with_fixed_demos
 from meshnode.optimization.format_trials import FormatTrials, in_leading_format, leading_formats
 from meshnode.optimization.mutation import further_candidates
-from meshnode.optimization.pipeline.fit import store_figure, stored_figure
+from meshnode.optimization.pipeline.format_check import CHECK_DEMOS, formats_with_effect
 from meshnode.optimization.reflective.side_runs import SideRuns
 from meshnode.optimization.reflective.strategy import Gepa
 from meshnode.optimization.request import make_strategy
@@ -32,9 +33,7 @@ from meshnode.optimization.signal_check import SignalCheck
 from meshnode.optimization.strategies import Strategy
 from meshnode.optimization.teacher import Teacher, taught, within_mix
 from meshnode.programs.nearest_demos import fixed_demos
-from meshnode.programs.prompt_format import COMPACT, NO_EFFECT, in_format
-
-HAS_EFFECT = "compact_has_effect"  # the stored figure
+from meshnode.programs.prompt_format import COMPACT, in_format
 
 
 class Stages:
@@ -81,19 +80,17 @@ class Stages:
             self._strategy.close()
 
     async def _check_formats(self) -> None:
-        """Try no formats if the program sets its own adapter, which only a run can show."""
-        if COMPACT not in self._space.formats:
-            return
+        """Leave the compact format out if it has no effect."""
         context = self._context
-        has_effect = await stored_figure(context.run, HAS_EFFECT)
-        if has_effect is None:
-            await context.runner.try_once(in_format(self._space.base, COMPACT))
-            has_effect = float(NO_EFFECT not in current_warnings())
-            await store_figure(context.run, HAS_EFFECT, has_effect)
-        if not has_effect:
-            self._space = dataclasses.replace(self._space, formats=())
-            if context.prepared.sizes is not None:
-                context.prepared.sizes.formats = ()
+        space = self._space
+        sizes = context.prepared.sizes
+        count = min(CHECK_DEMOS, space.shown if sizes is None else sizes.top)
+        demos = {"demos": list(map(space.demo, range(count)))} if count else {}
+        run_compact = partial(context.runner.try_once, in_format({**space.base, **demos}, COMPACT))
+        formats = await formats_with_effect(space.formats, space.examples, run_compact, context.run)
+        self._space = dataclasses.replace(space, formats=formats)
+        if sizes is not None:
+            sizes.formats = formats
 
     async def _prepare_demos(self, base: Trial) -> Trial:
         """Run the stage that precedes the strategy, if any, and return the trial that the strategy starts from."""

@@ -15,7 +15,6 @@ from meshnode.optimization.demos.estimate import estimated_runs
 from meshnode.optimization.format_race import Shape, step_down
 from meshnode.optimization.ladder import sizes_for
 from meshnode.optimization.pipeline.read import Description
-from meshnode.programs.prompt_format import NO_EFFECT
 from tests.meshnode.integrations.dspy.model import _text
 from tests.meshnode.optimization.demos.world import World, knows_shown_labels, labeled
 from tests.meshnode.optimization.imitator import Imitator, app, lm, tickets
@@ -28,6 +27,7 @@ class Picky(Imitator):
     """Gets every other ticket wrong in the format `dislikes`. prompts: the format and the texts of each request."""
 
     dislikes = "default"
+    preamble = ""  # before several compact fields
 
     def __init__(self):
         super().__init__()
@@ -45,7 +45,7 @@ class Picky(Imitator):
         if len(outputs) == 1:
             content = values[outputs[0]]
         elif outputs:
-            content = "\n".join(f"{name}: {values[name]}" for name in outputs)
+            content = self.preamble + "\n".join(f"{name}: {values[name]}" for name in outputs)
         else:
             content = "\n".join(f"<{name}>{one}</{name}>" for name, one in values.items() if f"<{name}>" in texts[0])
         response["choices"][0]["message"]["content"] = content
@@ -62,6 +62,7 @@ def running_model():
 @pytest.fixture
 def model(running_model):
     running_model.dislikes = "default"
+    running_model.preamble = ""
     running_model.prompts.clear()
     return running_model
 
@@ -245,17 +246,26 @@ def test_under_the_users_adapter_the_report_says_that_the_format_stays(model):
     assert "the program keeps its prompt format, because DSPy is configured with an adapter" in best.report.warnings
 
 
-@pytest.mark.parametrize("prompt", ["auto", "compact"])
-def test_a_program_that_sets_its_own_adapter_gets_no_compact_result(mesh, model, prompt):
+@pytest.mark.parametrize(
+    ("program", "prompt", "why"),
+    [
+        ("adapted", "auto", "under an adapter"),
+        ("adapted", "compact", "under an adapter"),
+        ("reasoned", "auto", "parsed"),
+    ],
+)
+def test_a_format_without_effect_does_not_win_the_tie(mesh, model, program, prompt, why):
     model.dislikes = ""
+    model.preamble = "Sure!\n"
     rows = tickets(16, topics=2)
-    selected = mesh.demos.select("adapted", rows, k="auto", prompt=prompt)
-    optimized = mesh.optimize("adapted", rows, max_demos="auto", prompt=prompt)
-    best = compiled(model, "adapted", rows, max_demos=2, max_trials=3, prompt=prompt)
-    assert selected.dspy_state["route"]["demos"] == optimized.state["demos"]
-    assert "compact" not in {one.prompt for one in selected.sizes}
-    assert (list(optimized.state), best.report.loading) == (["demos"], "")
-    assert all(NO_EFFECT in one.warnings for one in (selected, optimized, best.report))
+    selected = mesh.demos.select(program, rows, k="auto", prompt=prompt)
+    optimized = mesh.optimize(program, rows, max_demos="auto", prompt=prompt)
+    best = compiled(model, program, rows, max_demos=2, max_trials=4, prompt=prompt)
+    assert {one.prompt for one in selected.sizes} == {optimized.state["mesh_prompt"], best.report.prompt} == {"default"}
+    assert selected.dspy_state
+    assert not best.report.loading
+    for result in (selected, optimized, best.report):
+        assert re.search(f"are not made compact, because [a-z ]+{why}", " ".join(result.warnings))
 
 
 def test_too_few_trials_for_both_formats_are_refused(mesh, model):
