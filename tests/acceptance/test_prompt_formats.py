@@ -9,8 +9,7 @@ import pytest
 import meshnode
 from tests.compatibility.mixed_mesh import Mesh
 from tests.compatibility.releases import PREVIOUS
-from tests.meshnode.optimization.imitator import tickets
-from tests.meshnode.optimization.test_prompt_formats import Picky
+from tests.meshnode.optimization.imitator import Picky, tickets
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.timeout(600)  # starts four nodes that import DSPy

@@ -10,7 +10,6 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 
 import dspy
-from dspy.utils.exceptions import AdapterParseError
 
 from meshnode.core.run_warnings import warn
 from meshnode.errors import InvalidInput
@@ -36,7 +35,7 @@ class CompactPredict(dspy.Predict):
         try:
             with self._compact_context():
                 return super().forward(**inputs)
-        except AdapterParseError:
+        except dspy.AdapterParseError:
             with dspy.context(send_stream=None):  # the first response has been streamed already
                 return _marked(super().forward(**inputs), RETRIED)
 
@@ -47,7 +46,7 @@ class CompactPredict(dspy.Predict):
         try:
             with self._compact_context():
                 return await super().aforward(**inputs)
-        except AdapterParseError:
+        except dspy.AdapterParseError:
             with dspy.context(send_stream=None):
                 return _marked(await super().aforward(**inputs), RETRIED)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from dspy.streaming import StreamResponse
+import dspy
 
 from meshnode.integrations.dspy.compact_adapter import CompactAdapter, labels_of
 
@@ -59,4 +59,4 @@ class FieldStream:
             listener.stream_end = is_last
             if is_last:
                 self._listeners.remove(listener)
-            await self._stream.send(StreamResponse(listener.predict_name, name, chunk, is_last))
+            await self._stream.send(dspy.streaming.StreamResponse(listener.predict_name, name, chunk, is_last))

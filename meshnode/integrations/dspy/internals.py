@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from typing import Any
+from collections.abc import Callable
+from typing import Any, NamedTuple
 
 from meshnode.integrations.dspy_patches import hooks, table
 
@@ -29,6 +30,20 @@ def registered_callbacks() -> tuple[Any, ...]:
 def built_in_proposer() -> Any:
     """Return the class of GEPA's default instruction proposer, or `object` in DSPy 3.4, which has none."""
     return hooks.value_or(table.GEPA_PROPOSER, object)
+
+
+class FieldTexts(NamedTuple):
+    """The functions with which DSPy's adapters write a field's value and its type, and parse outputs."""
+
+    format_value: Callable[..., Any]
+    describe_type: Callable[..., str]
+    parse_value: Callable[..., Any]
+    add_defaults: Callable[..., dict[str, Any]]
+
+
+def field_texts() -> FieldTexts:
+    """Return those functions. Raises Missing."""
+    return FieldTexts(*hooks.use(table.FIELD_TEXTS))
 
 
 def lm_caches(lm: Any) -> frozenset[str]:

@@ -252,3 +252,10 @@ GEPA_PROMPT = Feature(
     "DSPy's prompt for reflections", Hook("dspy.adapters.base:prompt_to_openai_messages", since=(3, 5))
 )
 GEPA_ADAPTER = Feature("mesh.GEPA", Hook("dspy.teleprompt.gepa.gepa_utils:DspyAdapter"))
+FIELD_TEXTS = Feature(
+    "the compact prompt format",
+    *(
+        Hook(f"dspy.adapters.utils:{name}")
+        for name in ("format_field_value", "translate_field_type", "parse_value", "apply_output_field_defaults")
+    ),
+)

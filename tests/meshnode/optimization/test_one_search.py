@@ -15,7 +15,7 @@ from meshnode.optimization.pipeline.split_by_inputs import Inputs
 from meshnode.optimization.pipeline.split_earlier import set_test_aside
 from meshnode.optimization.search_versions import RULES
 from tests.meshnode.cli.command import CommandLine
-from tests.meshnode.optimization import imitator
+from tests.meshnode.optimization.compiled_programs import compiled, demos_of, shown
 from tests.meshnode.optimization.imitator import Imitator, app, tickets
 from tests.support.waiting import until
 
@@ -49,33 +49,6 @@ def divisions(monkeypatch):
     monkeypatch.setattr(optimization, "split", record)
     monkeypatch.setattr(selection_run, "split", record)
     return found
-
-
-def compiled(model, program, rows, **options):
-    import dspy
-
-    from meshnode.dspy import Optimize
-
-    lm = dspy.LM("openai/small", api_base=model.base, api_key="none", model_type="chat", cache=False)
-    trainset = [dspy.Example(row).with_inputs("ticket") for row in rows]
-    with dspy.context(lm=lm):
-        optimizer = Optimize(dspy.evaluate.answer_exact_match, **options)
-        return optimizer.compile(getattr(imitator, program)(), trainset=trainset)
-
-
-def shown(program, state):
-    """Return the demos that DSPy has once it has loaded a state."""
-    import meshnode.dspy
-
-    return demos_of(meshnode.dspy.load(getattr(imitator, program)(), state))
-
-
-def demos_of(module):
-    return [[without_mark(demo) for demo in predictor.demos] for predictor in module.predictors()]
-
-
-def without_mark(demo):
-    return {name: value for name, value in dict(demo).items() if name != "augmented"}
 
 
 @pytest.mark.parametrize(

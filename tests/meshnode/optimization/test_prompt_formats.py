@@ -15,41 +15,11 @@ from meshnode.optimization.demos.estimate import estimated_runs
 from meshnode.optimization.format_race import Shape, step_down
 from meshnode.optimization.ladder import sizes_for
 from meshnode.optimization.pipeline.read import Description
-from tests.meshnode.integrations.dspy.model import _text
+from tests.meshnode.optimization.compiled_programs import compiled, demos_of, shown
 from tests.meshnode.optimization.demos.world import World, knows_shown_labels, labeled
-from tests.meshnode.optimization.imitator import Imitator, app, lm, tickets
-from tests.meshnode.optimization.test_one_search import compiled, demos_of, shown
+from tests.meshnode.optimization.imitator import Picky, app, lm, tickets
 
 pytestmark = [pytest.mark.xdist_group("prompt formats"), pytest.mark.filterwarnings("ignore::Warning")]
-
-
-class Picky(Imitator):
-    """Gets every other ticket wrong in the format `dislikes`. prompts: the format and the texts of each request."""
-
-    dislikes = "default"
-    preamble = ""  # before several compact fields
-
-    def __init__(self):
-        super().__init__()
-        self.prompts = []
-
-    def answer(self, body):
-        response = super().answer(body)
-        texts = [_text(one["content"]) for one in body["messages"]]
-        number, topic = re.findall(r"no(\d+) about topic(\d+)", texts[-1])[-1]
-        outputs = re.findall(r"`(\w+)`", texts[0].partition("\nReply with")[2])
-        prompt = "compact" if outputs else "default"
-        self.prompts.append((prompt, texts))
-        is_known = f"topic{topic} " in "".join(texts[1:-1]) and (prompt != self.dislikes or int(number) // 12 % 2)
-        values = {"plan": f"as in {number}", "hint": "read it", "answer": f"team{topic}" if is_known else "unknown"}
-        if len(outputs) == 1:
-            content = values[outputs[0]]
-        elif outputs:
-            content = self.preamble + "\n".join(f"{name}: {values[name]}" for name in outputs)
-        else:
-            content = "\n".join(f"<{name}>{one}</{name}>" for name, one in values.items() if f"<{name}>" in texts[0])
-        response["choices"][0]["message"]["content"] = content
-        return response
 
 
 @pytest.fixture(scope="module")

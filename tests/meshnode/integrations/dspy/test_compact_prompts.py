@@ -9,7 +9,6 @@ from itertools import batched
 from types import SimpleNamespace
 from typing import Literal
 
-import cloudpickle
 import dspy
 import pydantic
 import pytest
@@ -249,9 +248,11 @@ def test_a_saved_program_keeps_its_format_and_plain_dspy_refuses_it(tmp_path, bu
     apply_state(on_node, (tmp_path / "compact.json").read_bytes(), [])
     sent_on = build()
     apply_state(sent_on, state_of(compact), [])
+    compact.save(tmp_path / "whole", save_program=True)
+    whole = dspy.load(tmp_path / "whole", allow_pickle=True)
     again = load(build(), COMPACT)
     again.load(tmp_path / "compact.json")
-    for program in (loaded, on_node, sent_on, again, compact.deepcopy(), cloudpickle.loads(cloudpickle.dumps(compact))):
+    for program in (loaded, on_node, sent_on, again, compact.deepcopy(), whole):
         assert formats(program) == wanted
         assert [dict(one) for one in program.predictors()[0].demos] == [DEMO]
 
