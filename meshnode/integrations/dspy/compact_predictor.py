@@ -21,7 +21,6 @@ from meshnode.programs.prompt_format import COMPACT, DEFAULT, PROMPT, RETRIED, U
 
 LOCAL_CLASS = "_meshnode_local_class"  # of a remote program's class
 REMOTE_CLASS_FOR = "_meshnode_remote_class_for"  # its function that gives the same for another local class
-OWN_ADAPTER = "DSPy is configured with an adapter"
 _REASON = "_mesh_not_compact"  # of a prediction; see `format_warnings`
 
 
@@ -50,7 +49,7 @@ class CompactPredict(dspy.Predict):
             with dspy.context(send_stream=None):
                 return _marked(await super().aforward(**inputs), RETRIED)
 
-    def dump_state(self, json_mode: bool = True) -> dict[str, Any]:  # DSPy's signature
+    def dump_state(self, json_mode: bool = True) -> dict[str, Any]:
         """Return the state, in a form that a plain predictor refuses."""
         return {WRAPPER: super().dump_state(json_mode=json_mode)}
 
@@ -118,11 +117,9 @@ def why_not_compact(module: Any) -> dict[str, str]:
 
 def fixed_formats(module: Any) -> dict[str, str]:
     """Like `why_not_compact`, but with all predictors if this process has an adapter."""
-    return (
-        why_not_compact(module)
-        if dspy.settings.adapter is None
-        else dict.fromkeys(named_predictors(module), OWN_ADAPTER)
-    )
+    if dspy.settings.adapter is None:
+        return why_not_compact(module)
+    return dict.fromkeys(named_predictors(module), "DSPy is configured with an adapter")
 
 
 def format_warnings(trace: Iterable[Any]) -> list[str]:
