@@ -14,6 +14,7 @@ from tests.docs.pages import ROOT, blocks, readme_blocks
 from tests.e2e.conftest import PATIENCE_S
 from tests.support.waiting import wait_until
 
+TIMEOUT_S = 3 * PATIENCE_S
 TICKETS = ROOT / "examples/tickets"
 (INSTALL,) = readme_blocks("meshnode")
 APP, _FIRST_TRY, SELECTED, LOAD = readme_blocks("Selecting demos")
@@ -46,9 +47,11 @@ class Shell:
         """Run lines, which must all succeed, and return their output. Exported variables persist."""
         command = [*self._prefix, "sh", "-ec", self._exports + lines]
         with tempfile.TemporaryFile("w+") as output:  # a background process would hold a pipe open
-            code = subprocess.call(
-                command, stdout=output, stderr=output, cwd=self.folder, env=self._environment, timeout=3 * PATIENCE_S
-            )
+            streams = {"stdout": output, "stderr": output}
+            try:
+                code = subprocess.call(command, **streams, cwd=self.folder, env=self._environment, timeout=TIMEOUT_S)
+            except subprocess.TimeoutExpired:
+                code = "timed out"
             output.seek(0)
             text = output.read()
         assert code == 0, f"{lines}\n{text}"
