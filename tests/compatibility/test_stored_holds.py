@@ -79,6 +79,8 @@ async def test_paused_runs_resume_with_their_options_and_typed_examples(folder, 
 
 @pytest.mark.slow
 async def test_searches_and_a_named_session_return_their_stored_results(folder, expected, tmp_path):
+    for size in expected["selected"]["sizes"]:
+        size.setdefault("prompt", None)  # a size that was stored without a format has kept the program's own
     async with host_in(folder, tmp_path) as node:
         await deploy_app(node)
         selected = await node.demos.select("upper", EXAMPLES, run=expected["selected"]["run"], **SELECTION)
