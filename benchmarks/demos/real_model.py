@@ -121,9 +121,11 @@ async def select(problem: Problem) -> dspy.Predict:
 
 METHODS: dict[str, Callable[[Problem], Awaitable[dspy.Predict]]] = {
     "labeled": labeled_few_shot,
+    "labeled_chat": labeled_few_shot,
     "search": random_search,
     "auto": select,
 }
+ADAPTERS = {"labeled_chat": dspy.ChatAdapter()}  # the other methods are tested without one
 
 
 async def measure(api: ChatApi, problem: Problem, method: str) -> Row:
@@ -138,7 +140,8 @@ async def measure(api: ChatApi, problem: Problem, method: str) -> Row:
         row: Row = {"demos": len(program.demos), "calls": len(paid), "tokens": sum(tokens for _, tokens in paid)}
         api.requests.clear()
         row["is_compact"] = isinstance(program, CompactPredict)
-        row["score"] = (await asyncio.to_thread(evaluate, program)).score
+        with dspy.context(adapter=ADAPTERS.get(method)):
+            row["score"] = (await asyncio.to_thread(evaluate, program)).score
     row["served"] = sum(tokens for _, tokens in set(api.requests)) / TEST
     print(problem.task, problem.seed, method, json.dumps(row), flush=True)
     return row
