@@ -8,6 +8,7 @@
     run_accounts.py  opens and closes the ledger accounts of detached runs and sweeps with their commands
     api_keys.py    AddKey, RevokeKey -> ApiKey, Refusal: personal API keys
     promotions.py  Promote, RollBack -> HistoryEntry, Refusal: the default state of each program
+    releases.py    Switch -> Switched, Refusal: the versions of apps, with the states of their programs
     composite.py   combines them in one `Machine` behind Raft client sessions; snapshot, restore, digest
 
 How a node's variables API uses them:

@@ -29,7 +29,10 @@ LAST_TIME = 253_402_300_799  # the end of the year 9999
 
 
 class Promote(msgspec.Struct, array_like=True, frozen=True, tag="promotion.add"):
-    """Make a state the default. A state with the current digest changes nothing. at: Unix time in seconds."""
+    """Make a state the default. A state with the current digest changes nothing.
+
+    at: Unix time in seconds. release: the number of the release that has built it, if any (releases.py).
+    """
 
     program: str
     state: bytes
@@ -37,6 +40,7 @@ class Promote(msgspec.Struct, array_like=True, frozen=True, tag="promotion.add")
     source: str = ""
     by: str = ""
     at: float = 0.0
+    release: int = 0
 
 
 class RollBack(msgspec.Struct, array_like=True, frozen=True, tag="promotion.back"):
@@ -45,8 +49,10 @@ class RollBack(msgspec.Struct, array_like=True, frozen=True, tag="promotion.back
     program: str
     by: str = ""
     at: float = 0.0
+    release: int = 0
 
 
+Action: TypeAlias = Literal["promote", "rollback"]
 Command: TypeAlias = Promote | RollBack
 COMMANDS = (Promote, RollBack)
 
@@ -54,7 +60,7 @@ COMMANDS = (Promote, RollBack)
 class HistoryEntry(msgspec.Struct, array_like=True, frozen=True, tag="promotion"):
     """A change, and the version that it made current. Also the result of each command."""
 
-    action: Literal["promote", "rollback"]
+    action: Action
     version: int
     digest: str
     source: str
@@ -117,23 +123,33 @@ class Promotions:
         """Apply a command and return the latest change."""
         if (refusal := self.check(command)) is not None:
             return refusal
+        if isinstance(command, Promote):
+            return self.add(command)
+        return self._change(command.program, self.of(command.program).versions[:-1], "rollback", command.by, command.at)
+
+    def add(self, command: Promote) -> HistoryEntry:
+        """Apply a promotion that has passed `check`."""
         record = self.of(command.program)
-        last_number, current = record.last_number, record.current
-        if isinstance(command, RollBack):
-            versions = record.versions[:-1]
-        elif current is not None and current.digest == command.digest:
+        current = record.current
+        if current is not None and current.digest == command.digest:
             return record.history[-1]
+        previous = current.number if current else 0
+        added = Version(record.last_number + 1, previous, command.state, command.digest, command.source)
+        return self._change(command.program, (*record.versions, added), "promote", command.by, command.at)
+
+    def return_to(self, program: str, version: Version | None, by: str, at: float) -> None:
+        """Make an earlier version current, or version 0. One that is no longer in the stack goes on top."""
+        record = self.of(program)
+        if version == record.current:
+            return
+        if version is None:
+            versions: tuple[Version, ...] = ()
+        elif version in record.versions:
+            versions = record.versions[: record.versions.index(version) + 1]
         else:
-            last_number += 1
-            added = Version(
-                last_number, current.number if current else 0, command.state, command.digest, command.source
-            )
-            versions = (*record.versions, added)[-MAX_VERSIONS:]
-        now = versions[-1] if versions else Version(0, 0, b"", "", "")
-        action: Literal["promote", "rollback"] = "rollback" if isinstance(command, RollBack) else "promote"
-        entry = HistoryEntry(action, now.number, now.digest, now.source, command.by, command.at)
-        self._records[command.program] = ProgramRecord(versions, (*record.history, entry)[-MAX_HISTORY:], last_number)
-        return entry
+            previous = record.current.number if record.current else 0
+            versions = (*record.versions, msgspec.structs.replace(version, previous=previous))
+        self._change(program, versions, "rollback", by, at)
 
     def dump(self) -> bytes:
         """Serialize the records for a snapshot."""
@@ -142,6 +158,14 @@ class Promotions:
     def restore(self, data: bytes) -> None:
         """Replace all records with the result of `dump`. Raises msgspec.DecodeError."""
         self._records = msgspec.msgpack.decode(data, type=dict[str, ProgramRecord])
+
+    def _change(self, program: str, versions: tuple[Version, ...], action: Action, by: str, at: float) -> HistoryEntry:
+        record = self.of(program)
+        now = versions[-1] if versions else Version(0, 0, b"", "", "")
+        entry = HistoryEntry(action, now.number, now.digest, now.source, by, at)
+        history = (*record.history, entry)[-MAX_HISTORY:]
+        self._records[program] = ProgramRecord(versions[-MAX_VERSIONS:], history, max(record.last_number, now.number))
+        return entry
 
     def _why_not_promoted(self, command: Promote) -> str | None:
         if max(len(command.digest), len(command.source)) > MAX_LABEL:

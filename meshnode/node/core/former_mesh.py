@@ -129,5 +129,5 @@ def holds_only_configuration(machine: Machine, declared: Collection[str]) -> boo
         all(one.declaration.name in declared and one.history[-1].what == "registered" for one in machine.variables)
         and all(account.ordered == NONE and not account.periods for _, account in machine.ledger)
         and not (len(machine.runs) or len(machine.sessions) or len(machine.rounds))
-        and not (any(machine.api_keys) or any(machine.promotions))
+        and not (any(machine.api_keys) or any(machine.promotions) or any(machine.releases))
     )

@@ -4,8 +4,8 @@ Raft does not persist its commit index, so a node stores a commit hint beside it
 entry it applied. If the log holds that entry, everything up to it is committed (log matching, §5.3). Only the state
 machine is advanced, never the Raft core, so a missing or outdated hint cannot affect consensus and needs no fsync.
 
-Nothing is recovered if the hint is missing or damaged, or if the log ends in a change to a variable, limit, API key or
-promotion that is not known to be committed. A node without a log needs a peer that knows the state.
+Nothing is recovered if the hint is missing or damaged, or if the log ends in a change to a variable, limit, API key,
+promotion or release that is not known to be committed. A node without a log needs a peer that knows the state.
 """
 
 from __future__ import annotations
@@ -36,8 +36,8 @@ SYNC_BACKOFF_S, SYNC_BACKOFF_MAX_S = 0.1, 5.0
 def replay_committed(machine: Machine, store: Store) -> bool:
     """Apply the entries known to be committed to a machine that holds the snapshot; return whether it is complete.
 
-    Entries after the hint may have been committed too. If they change a variable, limit, key or promotion, the state is
-    unknown.
+    Entries after the hint may have been committed too. If they change a variable, limit, key, promotion or release,
+    the state is unknown.
     """
     if store.commit_hint is None:
         return False
@@ -69,7 +69,7 @@ def _apply(machine: Machine, first_index: int, entries: Sequence[Entry]) -> None
 def _enforced_state(machine: Machine) -> object:
     values = {variable.declaration.name: variable.value for variable in machine.variables}
     rules = {name: account.rules for name, account in machine.ledger}
-    return values, rules, list(machine.api_keys), list(machine.promotions)
+    return values, rules, list(machine.api_keys), list(machine.promotions), machine.releases.revision
 
 
 class HintWriter:
