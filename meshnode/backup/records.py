@@ -70,6 +70,13 @@ class RunPage(msgspec.Struct, array_like=True, frozen=True, tag="run"):
     store: str = ""
 
 
+class AppArchive(msgspec.Struct, array_like=True, frozen=True, tag="app"):
+    """The files of one or more releases; see `meshnode.workers.deploy.archives`."""
+
+    digest: str
+    data: bytes
+
+
 class End(msgspec.Struct, array_like=True, frozen=True, tag="end"):
     """The last record. warnings: what it lacks, which makes it incomplete. failure: why it was aborted, and is invalid.
 
@@ -86,7 +93,7 @@ class End(msgspec.Struct, array_like=True, frozen=True, tag="end"):
     stores: list[str] = []
 
 
-Record: TypeAlias = Header | StateChunk | SpendRows | RunPage | End
+Record: TypeAlias = Header | StateChunk | SpendRows | RunPage | AppArchive | End
 
 _decoder: msgspec.msgpack.Decoder[Any] = msgspec.msgpack.Decoder(Record)
 

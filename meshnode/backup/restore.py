@@ -23,7 +23,7 @@ from consensus.machines.runs import ACTIVE, Copy
 from meshnode.backup import run_pages
 from meshnode.backup.ended_runs import EndedRuns, SavedRun, find_ended_runs
 from meshnode.backup.later_states import KeyChanges, keep_newer_runs, keep_revocations, keep_spending, read_later_states
-from meshnode.backup.records import DamagedBackup, End, Header, RunPage, SpendRows, StateChunk, read_records
+from meshnode.backup.records import AppArchive, DamagedBackup, End, Header, RunPage, SpendRows, StateChunk, read_records
 from meshnode.core.decode_errors import UNDECODABLE
 from meshnode.core.host.atomic_files import write_atomic
 from meshnode.core.host.directory_lock import refuse_if_in_use
@@ -38,6 +38,7 @@ from meshnode.state.wal.epochs import start_epoch
 from meshnode.storage.copies import PRUNED, STATUS_PART, fence_of, restored_epoch
 from meshnode.storage.runs import check_run_id
 from meshnode.storage.sql_copies import SqlCopies
+from meshnode.workers.deploy.archives import write_archive
 
 
 @dataclass(frozen=True)
@@ -140,6 +141,8 @@ def restore_backup(file: BinaryIO, contents: Contents, data_dir: Path, runs_url:
             for record in read_records(file.read):
                 if isinstance(record, SpendRows):
                     _merge_spend(spend.connection(), record)
+                elif isinstance(record, AppArchive):
+                    write_archive(data_dir, record.digest, record.data)
                 elif isinstance(record, RunPage) and record.run_id in written:
                     run_pages.write_page(store, record, fence_of(epochs.get(record.run_id, 0)))
             spend.connection().execute("PRAGMA synchronous = FULL")

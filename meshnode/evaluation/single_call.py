@@ -15,7 +15,8 @@ from meshnode.errors import InvalidInput, MeshError, RemoteError
 from meshnode.evaluation.coordinator import Evaluation, Settings
 from meshnode.evaluation.dataset import fields_of
 from meshnode.evaluation.options import SECONDS, RunOptions, check_option, check_options, check_program_and_metric
-from meshnode.evaluation.promoted_state import current_promotion
+from meshnode.evaluation.promoted_state import current_promotion, is_state_known
+from meshnode.evaluation.scheduler.code_view import code_of, view_of_release
 from meshnode.evaluation.scheduler.effects import Fail, Send
 from meshnode.evaluation.scheduler.executor import HostFailure
 from meshnode.evaluation.scheduler.messages import RunTask, TaskReply
@@ -30,6 +31,7 @@ class ProgramResponse(NamedTuple):
     version, digest: identify the promoted state. The version is 0 if no state is promoted, and None for an explicit
     state.
     app: the version of the code; empty if unknown. node: the name of the node that ran it.
+    release: the number of the app's release; 0 if the program was not pushed.
     """
 
     prediction: Any
@@ -37,6 +39,7 @@ class ProgramResponse(NamedTuple):
     digest: str
     app: str
     node: str
+    release: int = 0
 
 
 class _SingleCall(Evaluation):
@@ -44,12 +47,13 @@ class _SingleCall(Evaluation):
 
     retry_hint = ""  # a single call has no such option
     user = ""
+    is_unreleased = False
     app = ""
     failure: MeshError | None = None
 
     def task(self, send: Send) -> RunTask:
         task = super().task(send)
-        return replace(task, user=self.user or task.user)
+        return replace(task, user=self.user or task.user, is_unreleased=self.is_unreleased)
 
     def judge(self, send: Send, reply: TaskReply) -> HostFailure | None:
         self.app = reply.version
@@ -87,6 +91,10 @@ async def call_program(
             f"the inputs of {program!r} are a {type(inputs).__name__}; give them by name: {{'question': 'Why?'}}"
         )
     with collect_warnings(log_once) as warnings:
+        if state is None:
+            await is_state_known(mesh, program)
+        mesh = view_of_release(mesh, program)
+        code = code_of(mesh)
         version, data, digest = (
             await current_promotion(mesh, program) if state is None else (None, state_as_json(state), "")
         )
@@ -100,6 +108,7 @@ async def call_program(
         )
         call = _SingleCall(mesh, program, [inputs], settings)
         call.user = user
+        call.is_unreleased = code is None and state is None
         result = await call.run()
     if on_warning is not None:
         for warning in warnings:
@@ -107,7 +116,7 @@ async def call_program(
     [row] = result.results
     if row.error is not None:
         raise RemoteError(row.error.message, code=row.error.type) from call.failure
-    return ProgramResponse(row.prediction, version, digest, call.app, row.node)
+    return ProgramResponse(row.prediction, version, digest, call.app, row.node, code.release if code else 0)
 
 
 async def run_program(mesh: Mesh, program: str, inputs: Mapping[str, Any], **options: Any) -> Any:

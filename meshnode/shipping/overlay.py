@@ -35,6 +35,7 @@ class Environment:
     """An interpreter, and the variables that activate it: PATH, and VIRTUAL_ENV if it has one.
 
     warnings: where it differs from what the project asks for. shortfall: where it differs from its submitter's.
+    is_declared: the project lists its packages.
     """
 
     python: str
@@ -42,6 +43,7 @@ class Environment:
     versions: Versions = field(default_factory=Versions)
     warnings: Sequence[str] = ()
     shortfall: str = ""
+    is_declared: bool = False
 
     def run_at_startup(self, folder: Path, variables: Mapping[str, str]) -> None:
         """Give the interpreter a folder's `sitecustomize` and these defaults, however it is started. Raises OSError."""
@@ -135,7 +137,7 @@ def create_overlay(overlay: Path, entry: Path | None, needs: Requirements, paths
     (packages / "~base.pth").write_text("\n".join(lines) + "\n")  # sorts last, so that the checkout comes first
     path = _search_path(str(scripts), *([os.path.dirname(sys.executable)] if uses_node else []))
     variables = {"PATH": path, "VIRTUAL_ENV": str(overlay), **pip_variables(os.environ)}
-    return Environment(str(scripts / "python"), variables)
+    return Environment(str(scripts / "python"), variables, is_declared=needs.is_declared)
 
 
 def _copy_scripts(venv: Path, overlay: Path, names: Collection[str] | None = None) -> None:

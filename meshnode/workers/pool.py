@@ -6,9 +6,10 @@
 from __future__ import annotations
 
 import asyncio
+from collections import ChainMap
 from collections.abc import Callable, Mapping
 from contextlib import nullcontext
-from typing import Any
+from typing import Any, cast
 from uuid import uuid4
 
 from msgspec.structs import replace
@@ -31,7 +32,8 @@ from meshnode.programs.tasks.abandoned import abandoned_runs
 from meshnode.programs.tasks.costs import task_costs
 from meshnode.programs.tasks.result import TaskReply
 from meshnode.programs.tasks.run_context import split_payer
-from meshnode.programs.tasks.timeouts import UNDECLARED, run_s
+from meshnode.programs.tasks.timeouts import UNDECLARED, ProgramTimeouts, run_s
+from meshnode.recovery import Reason
 from meshnode.usage import Tally
 from meshnode.workers.assignment import Assignment
 from meshnode.workers.build_failures import BuildFailures
@@ -67,6 +69,7 @@ OVERDUE_S = 2.0  # grace period before interrupting an unresponsive worker
 MAX_TOOL_CALLS = 256
 MAX_CRASHING_JOBS = 1024
 MAX_TIMEOUT_S = 7 * 86400.0
+_STATE_REJECTED = (Reason.BAD_STATE, Reason.TAKES_NO_STATE)
 _COUNTED = "done raised timed_out declined cancelled refused crashes retried tasks_given_up reloads"
 
 
@@ -108,8 +111,9 @@ class WorkerPool:
         self._programs = frozenset(app.offered)
         self._tools = frozenset(app.tools)
         self.ecosystems: Mapping[str, Group] = app.ecosystems  # as the workers have loaded them
-        self._time_limits = app.time_limits
-        self._overdue = TimeoutEnforcer(self._jobs, self._assignment, self._supervisor, self._time_limits)
+        self._loaded_limits: dict[str, ProgramTimeouts] = {}
+        self.time_limits: Mapping[str, ProgramTimeouts] = ChainMap(self._loaded_limits, cast("Any", app.time_limits))
+        self._overdue = TimeoutEnforcer(self._jobs, self._assignment, self._supervisor, self.time_limits)
         self._variables: Variables | None = None
         self.unbuilt = BuildFailures()
         self._crashing_jobs: dict[bytes, str] = {}  # errors of tasks that kept crashing workers, newest last
@@ -223,7 +227,7 @@ class WorkerPool:
             wait_s = self._waiting_time()
             raise self._overloaded(f"{self._assignment.queued} tasks are already waiting for a worker", wait_s)
         self._numbers += 1
-        timeout_s = run_s(task.timeout_s, self._time_limits.get(task.program, UNDECLARED))
+        timeout_s = run_s(task.timeout_s, self.time_limits.get(task.program, UNDECLARED))
         task = replace(task, mark=f"{self._mark}{self._numbers}{task.mark}")  # keeps a lane suffix
         job = Job(self._numbers, Run(self._numbers, task), self._loop.create_future(), timeout_s)
         self._jobs[job.number] = job
@@ -321,7 +325,7 @@ class WorkerPool:
             **self._counts,
             "restarts": self._supervisor.restarts,
             "given_up": self._supervisor.gave_up,
-            "unbuilt": dict(self.unbuilt),
+            "unbuilt": self.unbuilt.errors(),
             "version": self.version,
             "run_seconds": round(self._run_s, 6),
             "workers": [self._describe(member) for member in list(self._supervisor.members.values())],
@@ -455,7 +459,8 @@ class WorkerPool:
     def _declined(self, message: Declined) -> None:
         job = self._jobs.get(message.job)
         if job is not None:
-            if message.fault.code == AppError.code and isinstance(job.message, Run):
+            is_unbuilt = message.fault.code == AppError.code or message.fault.reason in _STATE_REJECTED
+            if is_unbuilt and isinstance(job.message, Run):
                 self.unbuilt.record(job.message.task, message.fault.message)
             if job.end(from_fault(message.fault)):
                 self._counts["declined"] += 1
@@ -472,7 +477,7 @@ class WorkerPool:
         job = self._jobs.get(number)
         if job is not None and isinstance(job.message, Run):
             job.sent_at = self._loop.time()
-            self.unbuilt.pop(job.message.task.program, None)
+            self.unbuilt.built(job.message.task)
             member.built.add((job.message.task.program, job.message.task.state))
 
     def _ready(self, member: SupervisedWorker, message: Ready) -> None:
@@ -487,6 +492,7 @@ class WorkerPool:
         loaded = member.ready.result()
         self._programs, self._tools = frozenset(loaded.programs), frozenset(loaded.tools)
         self.ecosystems = {group.name: group for group in loaded.ecosystems}
+        self._loaded_limits.update(loaded.time_limits)
         self._assignment.add_worker(member.name, self._threads)
         self._assign()
         self._on_change()

@@ -103,7 +103,8 @@ def main(arguments: list[str]) -> NoReturn:
     asyncio.set_event_loop(loop)
     link = _Link(socket, loop)
     runner = Runner(app, begin.name, begin.threads, link.send, loop)
-    link.send(Ready(sorted(app.offered), sorted(app.tools), loaded_version(since), list(app.ecosystems.values())))
+    groups = list(app.ecosystems.values())
+    link.send(Ready(sorted(app.offered), sorted(app.tools), loaded_version(since), groups, dict(app.time_limits)))
     link.open(runner, more, parent)
     signal.signal(signal.SIGURG, lambda *_: runner.unblock())  # SIGURG is ignored by default, so it is safe to send
     while not (link.stopped or loop.is_closed()):

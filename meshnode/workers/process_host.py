@@ -111,9 +111,16 @@ class ProcessHost:
         self._reaper.add(worker.pid)
         return worker
 
-    def folders(self) -> set[Path]:
-        """Return the folders that live workers run from."""
-        return {worker.folder for worker in self._workers.values() if worker.folder is not None}
+    def copy(self) -> ProcessHost:
+        """Return a host for another pool of the same app."""
+        return ProcessHost(self._location, self._environment, folder=self.folder, interpreter=self.interpreter)
+
+    def follow(self, other: ProcessHost) -> None:
+        """Start new workers as another host does."""
+        self.folder = other.folder
+        self.interpreter = other.interpreter
+        self._location = other._location
+        self._environment = other._environment
 
     def close(self) -> None:
         """Kill the remaining workers and close the socket."""
@@ -197,7 +204,6 @@ class ProcessWorker:
         folder: Path | None,
     ) -> None:
         self.name = name
-        self.folder = folder
         self.begin = begin
         self.how = ""
         self._host = host

@@ -18,6 +18,7 @@ from meshnode.core.text.redaction import redacted_message
 from meshnode.programs.roles import Group
 from meshnode.programs.tasks.observation import TaskOptions
 from meshnode.programs.tasks.result import TaskError, TaskReply
+from meshnode.programs.tasks.timeouts import ProgramTimeouts
 from meshnode.usage import Use
 
 MAX_ATTEMPTS = 3
@@ -144,6 +145,7 @@ class Ready(msgspec.Struct, array_like=True, frozen=True, tag=21):
     tools: list[str]
     version: str = ""
     ecosystems: list[Group] = []
+    time_limits: dict[str, ProgramTimeouts] = {}
 
 
 class Failed(msgspec.Struct, array_like=True, frozen=True, tag=22):

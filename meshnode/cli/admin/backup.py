@@ -43,8 +43,8 @@ FILE_OR_DASH = click.Path(dir_okay=False, allow_dash=True)  # a string, because 
 def backup(file: str, node: MeshConnection, as_json: bool) -> None:
     """Back up a running mesh to FILE, or to standard output if FILE is -.
 
-    The backup has the variables, API keys, limits, spend, promotions, runs and jobs of all live nodes, but no key
-    files. It needs the node's token. FILE is readable by its owner only. If anything is missing, as while a node is
+    The backup has the variables, API keys, limits, spend, promotions, releases, runs and jobs of all live nodes, but no
+    key files. It needs the node's token. FILE is readable by its owner only. If anything is missing, as while a node is
     down, the command exits with 1, and writes FILE only if it does not exist yet. An existing FILE must be a
     backup of this mesh, and keeps the runs of the clients and short-lived nodes that are gone.
     """

@@ -31,6 +31,7 @@ from meshnode.detached.shipment import Shipment, scan_shipment
 from meshnode.errors import AppError, MeshError
 from meshnode.evaluation.request import KIND as EVALUATION
 from meshnode.evaluation.results import EvaluationResult, Progress, row_with_its_run
+from meshnode.evaluation.scheduler.code_view import view_of_release
 from meshnode.evaluation.scheduler.eligible_nodes import versions_of
 from meshnode.evaluation.table_export import plain
 from meshnode.evaluation.variant_race import RaceProgress
@@ -196,7 +197,7 @@ class InProcessProgramClient(ProgramClient):
 
         async def checked(node: Node) -> T:
             if node.app is not None and not self._placement:
-                hosts = [member for member in node.members() if member.node_id != node.node_id]
+                hosts = [member for member in view_of_release(node.mesh, program).members() if member != node.mesh.me]
                 warn_of_version_mismatch(node.app, program, versions_of(hosts, program))
             return await work(node)
 

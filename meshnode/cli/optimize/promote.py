@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 from pathlib import Path
 from typing import Any
 
@@ -22,7 +23,7 @@ BUILD_S = 600.0  # a node builds the program before it responds
 
 @click.command()
 @click.argument("program")
-@click.argument("source", metavar="[RUN|FILE]", required=False)
+@click.argument("source", metavar="[RUN|FILE|VERSION]", required=False)
 @click.option("--rollback", is_flag=True, help="Return to the version before the current one.")
 @click.option("--history", is_flag=True, help="List promotions and rollbacks, newest first.")
 @click.option("--force", is_flag=True, help="Promote a result that tested worse than its base.")
@@ -42,23 +43,29 @@ def promote(
     """Make a state a program's default on every node.
 
     RUN is the id or name of an optimization, selection or evaluation, or last. FILE is the output of `optimize`,
-    `demos select` or DSPy's `save`. A state that the program cannot load is rejected, and so is one that tested worse
-    than its base.
+    `demos select` or DSPy's `save`. VERSION is a number from --history. A state that the program cannot load is
+    rejected, and so is one that tested worse than its base.
     """
     if [source is not None, rollback, history].count(True) != 1:
-        raise click.UsageError("give one of: a run or file to promote, --rollback, --history")
+        raise click.UsageError("give one of: a run, file or version to promote, --rollback, --history")
     if history:
         _print_history(get(node, program_path(program)), as_json=as_json)
         return
     if source is None:
-        change = post(node, f"{program_path(program)}/rollback")
+        change = post(node, f"{program_path(program)}/rollback", timeout_s=BUILD_S)
     else:
-        body = _from_file(source, force) if is_file(source) else state_of_run(program, source, url, node, force)
+        is_version = re.fullmatch(r"[0-9]{1,9}", source) and not is_file(source)
+        body = {"state": int(source)} if is_version else read_source(program, source, url, node, force)
         change = post(node, f"{program_path(program)}/promote", body, timeout_s=BUILD_S)
     if as_json:
         print_json(change)
     else:
         print_line(f"{program} runs version {change['version']}: {_source_of(change)}")
+
+
+def read_source(program: str, source: str, url: str | None, node: MeshConnection, force: bool) -> dict[str, Any]:
+    """Return the state of a file or a run, and its source; see `state_of_run`."""
+    return _from_file(source, force) if is_file(source) else state_of_run(program, source, url, node, force)
 
 
 def is_file(source: str) -> bool:

@@ -30,6 +30,7 @@ class RunTask(Request[TaskReply], array_like=True, frozen=True, gc=False):
     code: the shipped project or the app version to run it in; None for the node's current app.
     has_budget: see `Origin`.
     is_batch: one of a run's many tasks, which the scheduler bounds, so its user may fill all slots.
+    is_unreleased: it has the promoted state of a program that had no release, so it must not run in a later one.
 
     The peer returns `TaskReply` whenever the program ran. Otherwise it raises Overloaded (no free slot), MeshTimeout
     (exceeded `timeout_s`), WorkerCrashed, UnknownMethod (unknown program or metric), AppError (the builder failed),
@@ -57,6 +58,7 @@ class RunTask(Request[TaskReply], array_like=True, frozen=True, gc=False):
     code: RunCode | None = None
     has_budget: bool = False
     is_batch: bool = False
+    is_unreleased: bool = False
 
 
 class HasDelayedTasks(Request[bool], array_like=True, frozen=True):

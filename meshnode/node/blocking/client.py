@@ -27,6 +27,7 @@ from meshnode.errors import AppError, ConfigError, InvalidInput, MeshTimeout, Un
 from meshnode.evaluation.dataset import Examples
 from meshnode.evaluation.options import EvaluateOptions
 from meshnode.evaluation.promoted_state import starting_promotion
+from meshnode.evaluation.scheduler.code_view import view_of_release
 from meshnode.evaluation.scheduler.eligible_nodes import versions_of
 from meshnode.integrations.dspy_provider import bind_gateway_socket, named_run, offer
 from meshnode.jobs.blocking_api import BlockingJobs
@@ -470,7 +471,9 @@ class BlockingMesh:
         app = self._node.app
         if app is None or program in self._warned_of_version:
             return
-        if theirs := versions_of(self._serving_members(), program):
+        if theirs := versions_of(
+            self._run(call_now(lambda: view_of_release(self._node._app_mesh, program).members())), program
+        ):
             self._warned_of_version.add(program)
             warn_of_version_mismatch(app, program, theirs)
 

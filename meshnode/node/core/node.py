@@ -183,7 +183,8 @@ class CoreNode:
         Return the `durability`, `failure_tolerance` and `voters_down` of the mesh without this node, as in `status`.
         Unless the handover is confirmed, `needed_by` names any nodes that have not retired, and so may need this one's
         data. The result is empty if the node is already offline, or has no other node to leave behind.
-        Unless forced, raises Unreachable and keeps serving if no other node can take a run's only copy.
+        Unless forced, raises Unreachable and keeps serving if no other node can take a run's only copy, or offers one
+        of its programs or models.
         """
         if self._parts is not None and not self._left.is_set():
             for feature in self._parts.features:

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from functools import partial
-from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -40,14 +39,10 @@ from meshnode.node.features.succession import Succession
 from meshnode.node.features.task_service import TaskService
 from meshnode.optimization.demos import Demos
 from meshnode.optimization.demos.select import RunScope
+from meshnode.programs.app import App
 from meshnode.programs.import_guard import refuse_while_loading
 from meshnode.server.loopback_gateway import loopback_gateway
-from meshnode.workers.deploy.initial_app import PendingApp
-from meshnode.workers.deploy.receiver import DEFAULT_APP
 from meshnode.workers.ecosystems.service import Ecosystems
-
-if TYPE_CHECKING:
-    from meshnode.programs.app import App
 
 
 class Assembly:
@@ -104,7 +99,7 @@ class Assembly:
             environment = {**environment, **address.environment}
         ecosystems = Ecosystems(
             self.mesh,
-            self.app or (None if config.accept_apps is None else PendingApp(DEFAULT_APP)),
+            self.app or (None if config.accept_apps is None else App()),
             config,
             work,
             environment=environment,
@@ -202,8 +197,8 @@ class Assembly:
         self.stack.push_async_callback(parts.demos.close)
         parts.demos.resume()
 
-        def follow_version(version: str) -> None:
+        def follow_version(version: str, is_replaced: bool) -> None:
             parts.membership.set_app(version)
-            parts.ecosystems.follow_version(version)
+            parts.ecosystems.follow_version(version, is_replaced=is_replaced)
 
         parts.work.on_version(follow_version)  # before joining, so that the first exchange carries it

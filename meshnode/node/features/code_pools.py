@@ -1,6 +1,6 @@
-"""Worker pools beside a node's current app: for shipped projects, and for earlier versions that runs still use.
+"""The worker pools of a host that accepts apps: for releases, and for the projects that runs bring along.
 
-A pool starts with its first task, and stops once it has been idle for a while or its place is needed.
+A pool starts with its first task. Unless it is held, it stops once it has been idle for a while or its slot is needed.
 """
 
 from __future__ import annotations
@@ -14,10 +14,12 @@ from typing import TypeAlias
 
 from meshnode.core.cleanup import uninterrupted
 from meshnode.errors import Closed, Overloaded
+from meshnode.shipping.overlay import Environment
 from meshnode.state.notify_workers import VariablePusher
 from meshnode.workers.pool import WorkerPool
+from meshnode.workers.process_host import ProcessHost
 
-MAX_POOLS = 4
+MAX_POOLS = 4  # besides those that are held
 IDLE_S = 60.0
 YIELD_AFTER_S = 2.0  # the idle time after which a pool makes room for another
 START_WAIT_S = 30.0  # then a task is refused and retried, while the pool keeps starting
@@ -25,15 +27,17 @@ FAILURE_KEPT_S = 5.0
 _SWEEP_S = 1.0
 
 
-@dataclass(frozen=True)
+@dataclass(eq=False)
 class Workers:
-    """A started pool, and the pusher of its variables."""
+    """A started pool, and the pusher of its variables. host: starts its processes. installed: a release's packages."""
 
     pool: WorkerPool
-    pushing: VariablePusher | None
+    pushing: VariablePusher | None = None
+    host: ProcessHost | None = None
+    installed: Environment | None = None
 
     async def close(self) -> None:
-        """Stop both."""
+        """Stop the pool and the pusher."""
         if self.pushing is not None:
             self.pushing.stop()
         await self.pool.close()
@@ -50,6 +54,7 @@ class _Entry:
     stack: AsyncExitStack
     used_at: float = field(default_factory=time.monotonic)
     users: int = 0
+    holders: int = 0
 
     @property
     def workers(self) -> Workers | None:
@@ -59,8 +64,21 @@ class _Entry:
     @property
     def idle_s(self) -> float:
         """Negative while the pool is in use."""
-        is_busy = self.users or (self.workers is not None and self.workers.pool.busy)
+        is_busy = self.users or self.holders or (self.workers is not None and self.workers.pool.busy)
         return -1.0 if is_busy else time.monotonic() - self.used_at
+
+    async def started(self, wait_s: float | None) -> Workers:
+        if not self.ready.done():
+            await asyncio.wait([self.ready], timeout=wait_s)
+        if not self.ready.done():
+            raise Overloaded("this host is still installing that code", retry_after_s=0.1)
+        if self.ready.cancelled():
+            raise Closed("this node is stopping; use another node")
+        return self.ready.result()
+
+    def touch(self) -> None:
+        if self.workers is not None or not self.ready.done():  # a failure expires even while tasks keep coming
+            self.used_at = time.monotonic()
 
 
 class CodePools:
@@ -73,42 +91,57 @@ class CodePools:
         self._is_closed = False
 
     @property
-    def pools(self) -> list[WorkerPool]:
+    def workers(self) -> list[Workers]:
         """The started pools."""
-        return [entry.workers.pool for entry in self._entries if entry.workers is not None]
+        return [entry.workers for entry in self._entries if entry.workers is not None]
+
+    @property
+    def keys(self) -> list[Hashable]:
+        """The keys of all pools."""
+        return [entry.key for entry in self._entries]
 
     @property
     def is_starting(self) -> bool:
         """Whether tasks may be waiting for a pool to start."""
         return not all(entry.ready.done() for entry in self._entries)
 
+    def running(self, key: Hashable) -> Workers | None:
+        """Return a pool, if it has started."""
+        entry = self._find(key)
+        return None if entry is None else entry.workers
+
     @asynccontextmanager
-    async def use(self, key: Hashable, start: Start) -> AsyncIterator[Workers]:
-        """Hold a pool, starting it if needed. Raises Overloaded, Closed, and what `start` raises."""
-        entry = next((one for one in self._entries if one.key == key), None) or self._start(key, start)
+    async def use(self, key: Hashable, start: Start, *, wait_s: float = START_WAIT_S) -> AsyncIterator[Workers]:
+        """Provide a pool for a task, starting it if needed. Raises Overloaded, Closed, and what `start` raises."""
+        entry = self._find(key)
+        if entry is None:
+            if not self._make_room():
+                raise Overloaded(f"this host already serves {MAX_POOLS} other projects", retry_after_s=YIELD_AFTER_S)
+            entry = self._start(key, start)
         entry.users += 1
         try:
-            if not entry.ready.done():
-                await asyncio.wait([entry.ready], timeout=START_WAIT_S)
-            if not entry.ready.done():
-                raise Overloaded("this host is still installing the run's code", retry_after_s=0.1)
-            if entry.ready.cancelled():
-                raise Closed("this node is stopping; use another node")
-            yield entry.ready.result()
+            yield await entry.started(wait_s)
         finally:
             entry.users -= 1
-            if entry.workers is not None or not entry.ready.done():  # a failure expires even while tasks keep coming
-                entry.used_at = time.monotonic()
+            entry.touch()
 
-    async def adopt(self, key: Hashable, workers: Workers, used_at: float) -> None:
-        """Take over the workers of a replaced app. used_at: when a run last needed this very code."""
-        entry = _Entry(key, asyncio.get_running_loop().create_future(), AsyncExitStack(), used_at)
-        entry.ready.set_result(workers)
-        entry.stack.push_async_callback(workers.close)
-        if entry.idle_s > IDLE_S:
-            await entry.stack.aclose()
-        else:
-            self._add(entry)
+    @asynccontextmanager
+    async def hold(self, key: Hashable, start: Start) -> AsyncIterator[Workers]:
+        """Keep a pool running, however long its start takes. Raises Closed, and what `start` raises."""
+        entry = self._find(key)
+        if entry is not None and entry.ready.done() and entry.workers is None:
+            self._remove(entry)
+            entry = None
+        if entry is None:
+            self._make_room()
+            entry = self._start(key, start)
+        entry.holders += 1
+        try:
+            yield await entry.started(None)
+        finally:
+            entry.holders -= 1
+            entry.touch()
+            self._sweep_soon()
 
     async def discard(self, key: Hashable) -> None:
         """Stop a pool, with the tasks that it still has."""
@@ -124,30 +157,41 @@ class CodePools:
             self._remove(entry)
         await asyncio.gather(*self._closing)
 
+    def _find(self, key: Hashable) -> _Entry | None:
+        return next((one for one in self._entries if one.key == key), None)
+
+    def _make_room(self) -> bool:
+        """Return whether another pool may start, after stopping the idlest one if that is necessary."""
+        live = [one for one in self._entries if not one.holders and (one.workers is not None or not one.ready.done())]
+        while len(live) >= MAX_POOLS:
+            idlest = max(live, key=lambda one: one.idle_s)
+            if idlest.idle_s < YIELD_AFTER_S:
+                return False
+            self._remove(idlest)
+            live.remove(idlest)
+        return True
+
     def _start(self, key: Hashable, start: Start) -> _Entry:
         if self._is_closed:
             raise Closed("this node is stopping; use another node")
-        live = [one for one in self._entries if one.workers is not None or not one.ready.done()]
-        if len(live) >= MAX_POOLS:
-            idlest = max(live, key=lambda one: one.idle_s)
-            if idlest.idle_s < YIELD_AFTER_S:
-                raise Overloaded(f"this host already serves {len(live)} other projects", retry_after_s=YIELD_AFTER_S)
-            self._remove(idlest)
         stack = AsyncExitStack()
-        self._add(entry := _Entry(key, asyncio.ensure_future(start(stack)), stack))
-        return entry
-
-    def _add(self, entry: _Entry) -> None:
+        entry = _Entry(key, asyncio.ensure_future(start(stack)), stack)
         self._entries.append(entry)
-        if self._timer is None:
-            self._timer = asyncio.get_running_loop().call_later(_SWEEP_S, self._sweep)
+        self._sweep_soon()
+        return entry
 
     def _sweep(self) -> None:
         for entry in list(self._entries):
             has_failed = entry.ready.done() and (entry.workers is None or bool(entry.workers.pool.trouble))
             if entry.idle_s > (FAILURE_KEPT_S if has_failed else IDLE_S):
                 self._remove(entry)
-        self._timer = asyncio.get_running_loop().call_later(_SWEEP_S, self._sweep) if self._entries else None
+        self._timer = None
+        if not all(entry.holders for entry in self._entries):
+            self._sweep_soon()
+
+    def _sweep_soon(self) -> None:
+        if self._timer is None and not self._is_closed:
+            self._timer = asyncio.get_running_loop().call_later(_SWEEP_S, self._sweep)
 
     def _remove(self, entry: _Entry) -> asyncio.Task[None]:
         async def stop() -> None:

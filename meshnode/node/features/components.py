@@ -14,6 +14,7 @@ from meshnode.models.service import Models
 from meshnode.node.controllers.service import Controllers
 from meshnode.node.core.components import CoreComponents, Feature
 from meshnode.node.features.job_site import evict_caches_under_pressure
+from meshnode.node.features.last_host import refuse_if_last_host, unserved_programs
 from meshnode.node.features.succession import Succession
 from meshnode.node.features.task_service import TaskService
 from meshnode.optimization.demos import Demos
@@ -59,9 +60,12 @@ class _Workers(_NodeFeature):
         parts = self._parts
         parts.work.follow(parts.home.state, parts.variables.all)
         await parts.ecosystems.start(parts.home.state, parts.variables.all)
-        if parts.config.accept_apps is not None:
-            await parts.work.catch_up.check()  # before this node admits work
-            parts.supervisor.start("missed pushes", parts.work.catch_up.run)
+        if parts.config.role == "node" and (parts.config.accept_apps or parts.config.data_dir):
+            parts.supervisor.start("releases", parts.work.releases.run)
+
+    async def evacuate(self, *, force: bool) -> None:
+        if not force:
+            await refuse_if_last_host(self._parts.work.mesh, self._parts.work.programs, self._parts.models.own)
 
     def withdraw(self) -> None:
         self._parts.work.withdraw()
@@ -74,10 +78,12 @@ class _Workers(_NodeFeature):
         work, ecosystems = self._parts.work, self._parts.ecosystems
         workers, usage = work.statistics(), Tally()
         usage.add(map(use_of, (*work.models(), *ecosystems.models.describe())))
+        unserved = unserved_programs(self._parts.work.mesh)
         return {
             "workers": {"status": "degraded" if workers.get("given_up") else "ok", **workers},
             "model": model_health(usage.describe()),
             "ecosystems": ecosystems.health(),
+            **({"programs": {"status": "degraded", "problem": unserved}} if unserved else {}),
         }
 
 

@@ -47,7 +47,7 @@ from meshnode.optimization.history import KIND as OPTIMIZATION
 from meshnode.optimization.optimizer import run_optimization
 from meshnode.optimization.promotion import Programs
 from meshnode.optimization.request import OptimizeOptions, optimization_request
-from meshnode.programs.app import check_app
+from meshnode.programs.app import check_app, load_app_aside
 from meshnode.programs.script_state import expire_builds, snapshots
 from meshnode.programs.tasks.run_code import RunCode
 from meshnode.programs.tasks.run_context import current_run, run_context
@@ -56,7 +56,7 @@ from meshnode.server.health import state_health, write_health
 from meshnode.server.mesh_runs import MeshRuns
 from meshnode.server.status.peer_handlers import register_status_handlers
 from meshnode.storage.runs import runs_in_mesh
-from meshnode.workers.deploy.initial_app import load_accepted, pushed_location
+from meshnode.workers.deploy.app_store import load_node_app
 from meshnode.workers.deploy.pinning import deployed_code
 
 if TYPE_CHECKING:
@@ -104,7 +104,7 @@ class Node(CoreNode):
             check_app(app)
         super().__init__(config, identity=identity)
         self.app = None if isinstance(app, str) else app
-        self._location = app if isinstance(app, str) else self.config.app
+        self._location = app if isinstance(app, str) else None
         self._has_script = app is not None
         self.token = node_token(self.config.token_file)
         register_secret(self.token)
@@ -113,7 +113,7 @@ class Node(CoreNode):
         self.programs = Programs(
             self.mesh,
             lambda: self.app,
-            lambda name: task_timeout(self.app, self.config, name),
+            lambda name: task_timeout(self.mesh, self.app, self.config, name),
             lambda name, distributed: self._script_view([name], (), distributed),
         )
         self.active_evaluations = ActiveEvaluations()
@@ -123,8 +123,8 @@ class Node(CoreNode):
         self.mesh.charge = self._payer.charge
 
     async def _assemble(self, core: CoreAssembly) -> None:
-        if self.app is None and (location := self._location or pushed_location(self.config)) is not None:
-            await self._load_app(location)
+        if self.app is None and (self._location or self.config.app or self.config.accept_apps):
+            await self._load_app()
         assembly = Assembly(core, self.app, self._http, self, self._selection_scope)
         self._parts = await assembly.make(has_script=self._has_script)
         self._lifetime.attach(self.models.lifetime)
@@ -144,10 +144,10 @@ class Node(CoreNode):
         elif job_relay(self.config, self.mesh, self.models) is not None:
             log.warning("this node's work is not charged to the job that it runs in; give it the role 'client'")
 
-    async def _load_app(self, location: str) -> None:
+    async def _load_app(self) -> None:
         """Load the app in a thread, then undo any changes it made to logging."""
         try:
-            self.app = await load_accepted(self.config, location)
+            self.app = await (load_app_aside(self._location) if self._location else load_node_app(self.config))
         finally:
             restore_logs()
 
@@ -266,7 +266,7 @@ class Node(CoreNode):
         with self.active_evaluations.watch(program, request.on_progress) as note:
             request = replace(request, on_progress=note)
             async with self._run_scope("evaluate", program, request.metric, request.distributed) as mesh:
-                return await run_evaluation(mesh, program, examples, request, Pins(self.mesh, self.variables))
+                return await run_evaluation(mesh, program, examples, request, Pins(mesh, self.variables))
 
     async def race(
         self, program: str, examples: Examples, variants: Mapping[str, Mapping[str, Any]], **options: Any
@@ -283,7 +283,7 @@ class Node(CoreNode):
         examples = with_encoding(examples, options.get("encoding"))
         metrics = [metric for one in requests.values() for metric in as_list(one.metric)]
         async with self._run_scope("race", program, metrics, options.get("distributed", "auto")) as mesh:
-            pins = Pins(self.mesh, self.variables)
+            pins = Pins(mesh, self.variables)
             return await race_variants(mesh, program, examples, requests, pins, on_progress)
 
     async def optimize(
@@ -306,7 +306,7 @@ class Node(CoreNode):
         with self.active_evaluations.watch(program, request.on_progress, OPTIMIZATION) as note:
             request = replace(request, on_progress=note)
             async with self._run_scope("optimize", program, request.metric, request.distributed) as mesh:
-                pins = Pins(self.mesh, self.variables)
+                pins = Pins(mesh, self.variables)
                 return await run_optimization(mesh, program, examples, request, pins, self.models.ask)
 
     async def run_pipeline(self, pipeline: Pipeline, inputs: Mapping[str, Any], **options: Any) -> PipelineResult:
@@ -349,7 +349,8 @@ class Node(CoreNode):
     async def _completed(self, program: str, given: Mapping[str, Any]) -> dict[str, Any]:
         if self._left.is_set():
             raise Closed("this node is leaving; use another node")
-        return await with_defaults(MeshRuns(self, "local"), task_timeout(self.app, self.config, str(program)), given)
+        timeout_s = task_timeout(self.mesh, self.app, self.config, str(program))
+        return await with_defaults(MeshRuns(self, "local"), timeout_s, given)
 
     @asynccontextmanager
     async def _selection_scope(

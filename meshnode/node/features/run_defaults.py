@@ -6,14 +6,17 @@ from collections.abc import Mapping
 from typing import Any
 
 from meshnode.core.config.node import Config
+from meshnode.mesh import Mesh
 from meshnode.programs.app import App
 from meshnode.server.mesh_runs import MeshRuns
 from meshnode.storage import default_url
 from meshnode.storage.runs import is_generated_id
 
 
-def task_timeout(app: App | None, config: Config, program: str) -> float:
+def task_timeout(mesh: Mesh, app: App | None, config: Config, program: str) -> float:
     """Return the default task timeout: the program's own, or else the configured one."""
+    if (release := mesh.state.machine.releases.of_program(program)) is not None:
+        return release.timeouts_s.get(program, config.task_timeout_s)
     declared = app.time_limits.get(program) if app is not None else None
     return (declared.timeout_s if declared is not None else None) or config.task_timeout_s
 

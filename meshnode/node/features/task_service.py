@@ -8,19 +8,20 @@ import os
 import sys
 import time
 from collections.abc import Callable, Iterable, Mapping
-from contextlib import suppress
-from pathlib import Path
+from contextlib import AbstractAsyncContextManager, suppress
 from typing import TYPE_CHECKING, Any
 from weakref import WeakSet
 
 from msgspec.structs import replace
 
+from consensus.machines.releases import Release
 from meshnode.core.host.setup_advice import start_with
 from meshnode.core.logs import get_logger, is_new_warning
 from meshnode.core.text.redaction import hide_in_text
 from meshnode.core.text.suggestions import did_you_mean
 from meshnode.core.tracing import SpanRecorder, await_within, within
 from meshnode.errors import AppError, Closed, InvalidInput, MeshError, NoWorker, UnknownMethod, Unreachable
+from meshnode.evaluation.promoted_state import promotion_of
 from meshnode.evaluation.scheduler.messages import HasDelayedTasks, RunTask, TaskReply
 from meshnode.jobs.replay.worker_gateway import WorkerGateways
 from meshnode.jobs.workspace import worker_variables
@@ -29,12 +30,15 @@ from meshnode.models.limits.run_budget import note_budget
 from meshnode.models.service import Models
 from meshnode.models.worker_socket import SOCKET_VARIABLE
 from meshnode.node.features.code_pools import Workers
+from meshnode.node.features.hosted_apps import HostedApps
 from meshnode.node.features.job_client import is_in_job
+from meshnode.node.features.release_follower import ReleaseFollower
 from meshnode.node.features.run_workers import RunWorkers
 from meshnode.node.features.script_check import ScriptCheck
 from meshnode.programs.app import App
 from meshnode.programs.roles import Group
 from meshnode.programs.script_state import TOOLS
+from meshnode.programs.state_validation import split_model
 from meshnode.programs.tasks.lanes import lane_suffix
 from meshnode.programs.tasks.model_requests import task_requests
 from meshnode.programs.tasks.observation import applying_cache_option
@@ -42,10 +46,9 @@ from meshnode.programs.tasks.run_context import split_payer
 from meshnode.programs.tasks.tool_calls import ToolRouter
 from meshnode.state.notify_workers import VariablePusher
 from meshnode.usage import Tally, Use
-from meshnode.workers.deploy.build_check import check_builds
-from meshnode.workers.deploy.catch_up import CatchUp
-from meshnode.workers.deploy.initial_app import PendingApp
-from meshnode.workers.deploy.receiver import DEFAULT_APP, AppReceiver, open_app_store
+from meshnode.workers.deploy.app_store import open_app_store
+from meshnode.workers.deploy.archives import Archives
+from meshnode.workers.deploy.messages import OWN_APP
 from meshnode.workers.deploy.reload import Reload, Reloaded
 from meshnode.workers.pool import Limits, ThreadPool, WorkerPool
 from meshnode.workers.process_host import ProcessHost
@@ -59,14 +62,20 @@ log = get_logger("meshnode.tasks")
 
 
 class TaskService:
-    """Owns a node's worker pool. A client starts one lazily, when it first runs a task itself.
+    """Owns a node's worker pools. A client starts that of its app lazily, when it first runs a task itself.
 
-    script_app: the app, if a script has passed it, and so may change its globals.
+    script_app: the app, if a script has passed it, and so may change its globals. Any other app of a host that accepts
+    apps is one of its `HostedApps`, so that a release can replace it.
     """
 
     def __init__(
         self, app: App | None, config: Config, mesh: Mesh, spans: SpanRecorder | None, script_app: App | None = None
     ) -> None:
+        store = open_app_store(config)
+        if store is not None and not store.lock():
+            store = None
+        if store is not None:
+            app = script_app
         self._app = app
         self._config = config
         self._spans = spans
@@ -74,32 +83,29 @@ class TaskService:
         self._offer: Callable[[Iterable[str]], None] | None = None
         self._price: Callable[[Iterable[Use]], None] = lambda _: None
         self.transferred_at: Callable[[str], float] = lambda _: -math.inf  # see `Channel.transferred_at`
-        self._on_version: Callable[[str], None] | None = None
+        self._on_version: Callable[[str, bool], None] | None = None
         self._withdrawn = False
         self._version = ""  # the advertised app version
         # Thread workers see the current declarations; processes see those they loaded.
         self._runs_own = app is not None and (config.workers == 0 or app.location is None)
         self._offered: frozenset[str] = frozenset(app.offered) if app is not None else frozenset()
+        self._advertised: list[frozenset[str]] | None = None  # the programs of each pool
         self._environment: Mapping[str, str] = {}
         self._tools = ToolRouter(mesh, self.call_tool)
-        self._app_store = open_app_store(config, DEFAULT_APP if app is None else app.location)
-        self._folder = self._app_store.folder if self._app_store is not None else None
-        self._hosts: WeakSet[ProcessHost] = WeakSet()  # hosts that follow pushed apps
-        self._host: ProcessHost | None = None  # the pool's, if it is one of them
-        self._run_workers = RunWorkers(config, mesh, self._app_store, self._start_beside)
+        self._followers: WeakSet[ProcessHost] = WeakSet()  # the hosts of roles, which follow the main app
+        self._run_workers = RunWorkers(config, mesh, self._start_beside)
         self._models = Tally()  # of all pools
-        self._receiver = AppReceiver(
-            mesh,
-            self._app_store,
-            self._load_from,
-            self._folders,
-            self._check_builds,
-            uses_default=config.app is None,
-            unload=self._stop_serving,
-        )
-        self._receiver.serve()
-        self.catch_up = CatchUp(mesh, self._receiver)
-        self._mesh = mesh
+        self._archives = Archives(mesh, [None if store is None else store.root, config.data_dir])
+        self._hosted: HostedApps | None = None
+        if store is not None:
+            has_own = config.app is not None and script_app is None
+            pools = self._run_workers.pools
+            self._hosted = HostedApps(
+                mesh, store, self._archives, pools, self._start_beside, self._apps_changed, has_own=has_own
+            )
+        self.releases = ReleaseFollower(mesh, self._archives, self._hosted, lambda: self.programs)
+        self._main: Workers | None = None  # of the hosted apps
+        self.mesh = mesh
         self._variables: State | None = None
         self._read_variables: Callable[[], Mapping[str, Any]] = dict
         self._pushing: VariablePusher | None = None  # pushes variables to the workers
@@ -120,7 +126,11 @@ class TaskService:
     @property
     def programs(self) -> tuple[str, ...]:
         """The programs that this node advertises, sorted."""
-        return tuple(sorted(self._offered)) if self._offers else ()
+        return tuple(sorted(frozenset().union(*self._programs_by_pool())))
+
+    def _programs_by_pool(self) -> list[frozenset[str]]:
+        own = [self._offered] if self._offers else []
+        return own + [one.pool.programs() for one in self._hosted.serving] if self._hosted else own
 
     async def start(
         self,
@@ -136,24 +146,23 @@ class TaskService:
         programs when a reload changes them. models: for the workers of jobs.
         """
         self._load, self._environment, self._offer = load, environment, offer
+        self._advertised = self._programs_by_pool()
         self._run_workers.environment = environment
         if is_in_job():
             self._environment = {**environment, **worker_variables(sys.argv)}
         elif self._script_app is not None:
             self._environment = {**environment, **worker_variables((), environment)}
         if models is not None:
-            self._run_workers.gateways = WorkerGateways(self._mesh, models, self._extend_timeouts)
+            self._run_workers.gateways = WorkerGateways(self.mesh, models, self._extend_timeouts)
             models.job_backend = self._run_workers.gateways.backend_for
-        if self._offers and not self._is_awaited():
+        if self._offers:
             await self._started()
+        if self._hosted is not None:
+            self._hosted.environment = environment
+        await self.releases.start()
 
-    def _is_awaited(self) -> bool:
-        if self._app is None:
-            return False
-        return isinstance(self._app, PendingApp)
-
-    def on_version(self, callback: Callable[[str], None]) -> None:
-        """Register a callback for the workers' app version, called now and on each change."""
+    def on_version(self, callback: Callable[[str, bool], None]) -> None:
+        """Register a callback for the main app's version and whether a release has replaced it, now and on changes."""
         self._on_version = callback
         self.advertise()
 
@@ -161,103 +170,68 @@ class TaskService:
         """Advertise the current load, and the programs and app version if they changed."""
         if self._load is None:
             return
-        beside = sum(pool.busy for pool in self._run_workers.pools.pools)
-        if not self._offers or self._pool is None:
-            if self._config.accept_apps is not None:  # it has slots for shipped code
-                self._load(0 if self._withdrawn else self.workers * self._config.worker_threads, beside)
-            return
-        self._load(0 if self._withdrawn else self._pool.slots, self._pool.taken + beside)
-        if self._pool.programs() != self._offered:
+        main = self._main_pool() if self._offers or self._hosted else None
+        beside = sum(one.pool.busy for one in self._run_workers.pools.workers if one.pool is not main)
+        if main is not None:
+            self._load(0 if self._withdrawn else main.slots, main.taken + beside)
+        elif self._config.accept_apps is not None:  # it has slots for shipped code and named apps
+            self._load(0 if self._withdrawn else self.workers * self._config.worker_threads, beside)
+        if self._offers and self._pool is not None:
             self._offered = self._pool.programs()
-            if self._offer is not None:
-                self._offer(self._offered)
-        versions = self._pool.versions  # several during a reload, none without a worker
+        if (programs := self._programs_by_pool()) != self._advertised and self._offer is not None:
+            self._advertised = programs
+            self._offer(self.programs)
+        versions = [""] if main is None else main.versions  # several during a reload, none without a worker
         if self._on_version is not None and len(versions) == 1 and versions[0] != self._version:
             self._version = versions[0]
-            self._on_version(self._version)
+            self._on_version(self._version, False)
+
+    def _main_pool(self) -> WorkerPool | None:
+        """Return the pool of the app that has this node's version, ecosystems and load."""
+        return self._pool if self._main is None else self._main.pool
+
+    def _apps_changed(self) -> None:
+        assert self._hosted is not None
+        main = self._hosted.main
+        if main is not self._main:
+            self._main = main
+            for follower in self._followers:
+                if main is not None and main.host is not None:
+                    follower.follow(main.host)
+            if self._on_version is not None:
+                self._version = "" if main is None else main.pool.version
+                self._on_version(self._version, True)
+        self.advertise()
 
     async def reload(self, _: Reload, __: Caller) -> Reloaded:
-        """Reload the app in all workers. See `Reload` for errors."""
-        if not self._offers or self._app is None:
+        """Reload the apps in all workers. See `Reload` for errors."""
+        if self._hosted is not None and self._hosted.describe():
+            await self._hosted.reload()
+        elif not self._offers or self._app is None:
             raise InvalidInput(f"this node runs no programs; {start_with('--app MODULE:ATTR --workers 1', 'one')}")
-        if self._app.location is None:
+        elif self._app.location is None:
             raise InvalidInput(
                 "this node's app was defined in its own process, not loaded from a file; change it there"
             )
-        pool = self._pool or await self._started()
-        await pool.reload()
-        self._is_reloaded = True
-        return Reloaded(pool.version, sorted(pool.programs()))
-
-    async def _load_from(self, folder: Path | None) -> Reloaded:
-        """Switch to the app in a folder, unless it does not load. None is the local app, if there is one.
-
-        The replaced workers finish their tasks, and go on serving the runs that started with their code.
-        """
-        app = self._app or PendingApp(DEFAULT_APP)
-        host, workers = ProcessHost(app.location or "", self._environment, folder=folder), None
-        try:
-            if folder is not None or self._config.app is not None:
-                workers = await self._start_workers(app, host)
-        except AppError as error:
-            if folder is not None:
-                raise
-            log.warning("this node is waiting for an app: `meshnode app push`", why=str(error))
-        await self._switch(folder, None if workers is None else (app, host, workers))
-        return Reloaded("", []) if workers is None else Reloaded(workers.pool.version, sorted(workers.pool.programs()))
-
-    async def _stop_serving(self) -> None:
-        await self._switch(self._folder, None)
-
-    async def _switch(self, folder: Path | None, loaded: tuple[App, ProcessHost, Workers] | None) -> None:
-        before, old_host, old_pool, old_pushing = self._folder, self._host, self._pool, self._pushing
-        if old_host is not None:
-            self._hosts.discard(old_host)
-        self._set_folder(folder)
-        if loaded is None:
-            self._unload()
         else:
-            app, host, workers = loaded
-            self._app, self._offers = app, True
-            self._hosts.add(host)
-            self._host, self._pool, self._pushing = host, workers.pool, workers.pushing
+            await (self._pool or await self._started()).reload()
+            self._is_reloaded = True
         self.advertise()
-        if old_host is not None and old_pool is not None:
-            await self._run_workers.retire(before, old_host, Workers(old_pool, old_pushing))
-
-    async def _check_builds(self, folder: Path) -> None:
-        app = self._app or PendingApp(DEFAULT_APP)
-        host = ProcessHost(app.location or "", self._environment, folder=folder)
-        await check_builds(self._mesh, app, host)
-
-    def _unload(self) -> None:
-        """Stop offering programs."""
-        self._host = self._pool = self._pushing = self._starting = None
-        self._app = None if self._config.app is None else PendingApp(self._config.app)
-        self._offered, self._version = frozenset(), ""
-        if self._offer is not None and self._on_version is not None:
-            self._offer(())
-            self._on_version("")
-
-    def _set_folder(self, folder: Path | None) -> None:
-        self._folder = folder
-        for host in self._hosts:
-            host.folder = folder
-
-    def _folders(self) -> set[Path]:
-        return {folder for host in self._hosts for folder in host.folders()} | self._run_workers.folders()
+        main = self._main_pool()
+        return Reloaded("" if main is None else main.version, list(self.programs))
 
     def new_host(self) -> ProcessHost | None:
-        """Return a worker host that follows pushed apps, or None if pushes are disabled."""
-        if self._app_store is None or self._app is None or self._app.location is None:
+        """Return a worker host that follows the main one of the hosted apps, or None if there is none."""
+        if self._main is None or self._main.host is None:
             return None
-        host = ProcessHost(self._app.location, self._environment, folder=self._folder)
-        self._hosts.add(host)
+        self._followers.add(host := self._main.host.copy())
         return host
 
     @property
     def ecosystems(self) -> Mapping[str, Group]:
         """The ecosystems that the workers have loaded, by name."""
+        if self._main is not None:
+            return self._main.pool.ecosystems
         if self._pool is not None and not self._runs_own:
             return self._pool.ecosystems
         return self._app.ecosystems if self._app is not None else {}
@@ -265,12 +239,12 @@ class TaskService:
     @property
     def needs_variables(self) -> bool:
         """Whether the app declares variables, or may have been replaced by a pushed one that does."""
-        return self._app is not None and (bool(self._app.variables) or self._app_store is not None)
+        return self._main is not None or (self._app is not None and bool(self._app.variables))
 
     @property
     def may_resize(self) -> bool:
         """Whether the pool consists of processes and can be resized."""
-        return self._offers and not self._runs_own and self._pool is not None
+        return self._main is not None or (self._offers and not self._runs_own and self._pool is not None)
 
     def resize(self, workers: int) -> None:
         """Resize the pool in the background."""
@@ -280,31 +254,27 @@ class TaskService:
 
     async def _resize(self) -> None:
         had = 0
-        while self._pool is not None and had != self.workers:  # it may have changed while waiting for a reload
+        while (pool := self._main_pool()) is not None and had != self.workers:  # it may change during a reload
             had = self.workers
             try:
-                await self._pool.resize(had)
+                await pool.resize(had)
             except Closed:
                 return  # this node is leaving
 
     async def run(self, message: RunTask, caller: Caller) -> TaskReply:
         """Run one task. See `RunTask` for errors."""
         if message.run_id:
-            note_budget(self._mesh, message.run_id, message.has_budget)
+            note_budget(self.mesh, message.run_id, message.has_budget)
         if message.code is not None and message.code.in_script:
             return await self._run_own_app(await self._fallback_pool(), message, caller)
-        if message.code is not None:
-            beside = self._run_workers.select(message.code, message.run_id, caller.peer, self._folder, self._pool)
-            if beside is not None:
-                async with beside as workers:
-                    if workers.pushing is not None:
-                        await workers.pushing.prepare(message.after, is_required=True)
-                    return await self._run_in(workers.pool, message, caller)
+        if (beside := await self._workers_for(message, caller)) is not None:
+            async with beside as workers:
+                if workers.pushing is not None:
+                    await workers.pushing.prepare(message.after, is_required=True)
+                return await self._run_in(workers.pool, message, caller)
         # A client runs its current declarations; a node runs those it advertised.
         is_live = self._app is not None and (self._runs_own or not self._offers)
         programs = self._app.offered if self._app is not None and is_live else self._offered
-        if self._receiver.problem and self._pool is None:
-            raise UnknownMethod(self._receiver.problem)
         if self._app is None or message.program not in programs:
             raise self._unknown(message.program, programs)
         is_job = message.code is not None and message.code.is_job
@@ -323,6 +293,39 @@ class TaskService:
                 log.warning(warning)
         # Only threads see what the main block of the job's script has set up.
         return await self._run_own_app(await self._fallback_pool(), message, caller)
+
+    async def _workers_for(self, message: RunTask, caller: Caller) -> AbstractAsyncContextManager[Workers] | None:
+        """Return the workers for a task, or None if `_app` serves it. Raises UnknownMethod."""
+        code, hosted = message.code, self._hosted
+        if self._config.role == "client":
+            return None
+        if code is not None and code.is_shipped:
+            return self._run_workers.use(code, message.run_id, caller.peer)
+        release = await self._release_for(message)
+        if hosted is None:
+            is_scripts = self._script_app is not None and caller.peer == self.mesh.me.node_id
+            if release is not None and release is not OWN_APP and not is_scripts:
+                raise UnknownMethod(f"{message.program!r} runs from release {release.number}, but not on this host")
+            return None
+        if release is not None and not (release is OWN_APP and self._app is not None):
+            return hosted.use(release)
+        if self._app is not None and message.program in self._app.offered:
+            return None
+        return hosted.use_current(message.program) if code is None else hosted.use_unreleased(code)
+
+    async def _release_for(self, message: RunTask) -> Release | None:
+        """Return the release that a task names, or else that of its program unless its run started without one."""
+        state, code = self.mesh.state, message.code
+        releases = state.machine.releases
+        if self._hosted is not None:
+            await state.freshness.wait()
+        if code is None:
+            release = releases.of_program(message.program)
+            return OWN_APP if release and message.is_unreleased and not release.is_adopted else release
+        if code.release and releases.get(code.release) is None:  # its caller may be ahead
+            await state.barrier("linearizable")
+        release = releases.get(code.release)
+        return release if release is not None and release.code.files in code.deployed else None
 
     async def _run_own_app(self, pool: WorkerPool, message: RunTask, caller: Caller) -> TaskReply:
         for pushing in (self._pushing, self._pushing_beside):
@@ -378,7 +381,7 @@ class TaskService:
         return is_waiting or time.monotonic() - delayed_at < message.within_s
 
     def _pools(self) -> list[WorkerPool]:
-        return [*([] if self._pool is None else [self._pool]), *self._run_workers.pools.pools]
+        return [*([] if self._pool is None else [self._pool]), *(one.pool for one in self._run_workers.pools.workers)]
 
     def _unknown(self, program: str, programs: frozenset[str]) -> UnknownMethod:
         if self._app is None and self._config.role == "client":
@@ -386,7 +389,9 @@ class TaskService:
                 f"this client has no app to run it; connect(…, app=app), or {start_with('--app MODULE:ATTR', 'a node')}"
             )
 
-        known = ", ".join(sorted(programs)) if self._app else "none, it was started without --app"
+        if self._hosted is not None:
+            programs = programs.union(self.programs)
+        known = ", ".join(sorted(programs)) if self._app or programs else "none, it was started without --app"
         hint = did_you_mean(program, programs, end=" ")
         whose = "this app" if self._config.role == "client" else "this node"
         return UnknownMethod(f"{whose} has no program {program!r}; {hint}its programs: {known}")
@@ -401,8 +406,8 @@ class TaskService:
         )
 
     async def _importing_pool(self) -> WorkerPool | None:
-        """Return worker processes that have imported the script's app; None after a push or a reload."""
-        if self._is_reloaded or self._folder is not None or self._app is None:
+        """Return worker processes that have imported the script's app; None after a reload."""
+        if self._is_reloaded or self._app is None:
             return None
         if not self._runs_own:
             return self._pool or await self._started()
@@ -429,10 +434,16 @@ class TaskService:
 
     async def call_tool(self, name: str, args: Mapping[str, Any], *, timeout_s: float = 30.0, after: int = 0) -> Any:
         """Call a local tool in a worker, which sees the writes up to `after`. See `WorkerPool.call_tool` for errors."""
+        hosted = {
+            tool: one for one in reversed(self._hosted.serving if self._hosted else []) for tool in one.pool.tools()
+        }
         live = self._app.tools if self._app is not None else {}
         tools = self._pool.tools() if self._pool is not None and not self._runs_own else frozenset(live)
+        if name in hosted and name not in tools:
+            return await self._call_tool_in(hosted[name].pool, hosted[name].pushing, name, args, timeout_s, after)
         if self._app is None or name not in tools:
-            known = ", ".join(sorted(tools)) if self._app else "none, it was started without --app"
+            tools = tools.union(hosted)
+            known = ", ".join(sorted(tools)) if self._app or self._main else "none, it was started without --app"
             hint = did_you_mean(name, tools, end=" ")
             raise UnknownMethod(f"this node has no tool {name!r}; {hint}its tools: {known or 'none'}")
         if self._runs_own:
@@ -442,14 +453,25 @@ class TaskService:
         if not self._runs_own and await self.script_check.difference(TOOLS, is_for_call=True):
             pool = await self._fallback_pool()
             pushing = self._pushing_beside
+        return await self._call_tool_in(pool, pushing, name, args, timeout_s, after)
+
+    async def _call_tool_in(
+        self,
+        pool: WorkerPool,
+        pushing: VariablePusher | None,
+        name: str,
+        args: Mapping[str, Any],
+        timeout_s: float,
+        after: int,
+    ) -> Any:
         if pushing is not None:
             await pushing.prepare(after, is_required=False)
         with within(self._spans, f"tool {name}"):
             return await pool.call_tool(name, args, timeout_s=timeout_s)
 
     def decrypt_with(self, keys: KeyRing | None) -> None:
-        """Set the keys that open the settings of shipped projects."""
-        self._run_workers.keys = keys
+        """Set the keys that open the settings of shipped projects, and restored releases."""
+        self._run_workers.keys = self._archives.keys = keys
 
     def price_by(self, price: Callable[[Iterable[Use]], None]) -> None:
         """Set the callback that prices a task's model usage."""
@@ -460,22 +482,30 @@ class TaskService:
         self._variables, self._read_variables = state, read
         if self._pool is not None:
             self._pushing = VariablePusher(state, read, self._pool.set_variables)
+        for workers in self._run_workers.pools.workers:
+            workers.pushing = VariablePusher(state, read, workers.pool.set_variables)
 
     def statistics(self) -> dict[str, Any]:
         """Return the pool's statistics and health; empty if there is no pool.
 
         trouble: why it accepts no work. problem: build errors of individual programs.
         """
-        if self._pool is None:
-            if self._receiver.problem:
-                return {"status": "degraded", "problem": hide_in_text(self._receiver.problem)}
-            waits = "no app runs here yet; deploy one with `meshnode app push`"
-            return {"status": "degraded", "problem": waits} if self._is_awaited() else {}
-        stats, trouble = self._pool.statistics(), self._pool.trouble
+        problems = [] if self._hosted is None else self._hosted.problems()
+        hosted = [] if self._hosted is None else [one.pool for one in self._hosted.serving]
+        main = self._main_pool() or next(iter(hosted), None)
+        if main is None:
+            return {"status": "degraded", "problem": "; ".join(problems)} if problems else {}
+        stats = main.statistics()
+        for other in (pool for pool in hosted if pool is not main):
+            stats["unbuilt"] |= other.unbuilt.errors()
+            if other.trouble:
+                problems.append(
+                    hide_in_text(f"the workers of {min(other.programs(), default='an app')} {other.trouble}")
+                )
         stats["unbuilt"] = {name: hide_in_text(why) for name, why in stats["unbuilt"].items()}
-        problem = "; ".join(stats["unbuilt"].values())
-        status = "degraded" if trouble or problem or stats["given_up"] else "ok"
-        return {"status": status, "trouble": trouble or None, "problem": problem or None, **stats}
+        problem = "; ".join([*problems, *stats["unbuilt"].values()])
+        status = "degraded" if main.trouble or problem or stats["given_up"] else "ok"
+        return {"status": status, "trouble": main.trouble or None, "problem": problem or None, **stats}
 
     def models(self) -> list[dict[str, Any]]:
         """Return the cumulative model usage of this node's programs."""
@@ -492,8 +522,10 @@ class TaskService:
 
     async def close(self) -> None:
         """Stop the workers."""
-        await self._receiver.close()
+        await self.releases.close()
         await self._run_workers.pools.close()
+        if self._hosted is not None:
+            self._hosted.store.unlock()
         if self._run_workers.gateways is not None:
             await self._run_workers.gateways.close()
         for pushing in (self._pushing, self._pushing_beside):
@@ -522,21 +554,26 @@ class TaskService:
 
     async def _open(self) -> WorkerPool:
         assert self._app is not None
-        self._host = self.new_host()
-        workers = await self._start_workers(self._app, self._host)
+        workers = await self._start_workers(self._app, None)
         self._pool, self._pushing = workers.pool, workers.pushing
         return workers.pool
 
-    def _is_client(self, node_id: str) -> bool:
-        return any(one.node_id == node_id and one.role == "client" for one in self._mesh.members())
+    def _has_callers_tools(self, pool: WorkerPool, caller_id: str) -> bool:
+        """Return whether a pool's programs call the tools of their caller, and not those in their own code."""
+        caller = next((one for one in self.mesh.members() if one.node_id == caller_id), None)
+        if caller is not None and caller.role == "client":
+            return True
+        if pool is not self._main_pool():
+            return False
+        is_released = self._main is not None and self._main.host is not None and self._main.host.folder is not None
+        return not (is_released and caller is not None and caller.accepts_apps and caller.app != pool.version)
 
     async def _start_beside(self, host: ProcessHost) -> Workers:
         return await self._start_workers(App(), host)
 
     async def _start_workers(self, app: App, host: ProcessHost | None, workers: int = 0) -> Workers:
         async def on_tool_call(name: str, args: dict[str, Any], task: Task) -> Any:
-            # A node's tools are those of its current app, so other code uses its own unless a client owns the session.
-            if pool is self._pool or self._is_client(task.caller):
+            if self._has_callers_tools(pool, task.caller):
                 return await self._tools.route(name, args, task)
             return await pool.call_tool(name, args, timeout_s=task.timeout_s)
 
@@ -553,14 +590,15 @@ class TaskService:
         )
         pool.models = self._models
         pool.unbuilt.is_logged = not _runs_own_tasks(self._config)
+        pool.unbuilt.promoted = lambda name: split_model(promotion_of(self.mesh.state, None, name).state)[0]
         try:
             await pool.start()
         except BaseException:
             await pool.close()
             raise
         if self._variables is None:
-            return Workers(pool, None)
-        return Workers(pool, VariablePusher(self._variables, self._read_variables, pool.set_variables))
+            return Workers(pool, None, host)
+        return Workers(pool, VariablePusher(self._variables, self._read_variables, pool.set_variables), host)
 
 
 def _runs_own_tasks(config: Config) -> bool:

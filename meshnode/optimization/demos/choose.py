@@ -106,7 +106,7 @@ class Choice:
         return chosen
 
     async def _select_in_job(self, spec: RoundSpec, job: EnclosingJob) -> Selection:
-        request, code = self._request, spec.code and replace(spec.code, run="", epoch=0, argv=(), hosts=())
+        request, code = self._request, spec.code and replace(spec.code, run="", epoch=0, argv=(), hosts=(), release=0)
         same = replace(
             spec, round_id="", coordinator="", run="", account="", user="", session="", code=code, predictors=()
         )

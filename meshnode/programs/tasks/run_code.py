@@ -16,8 +16,8 @@ class RunCode(msgspec.Struct, frozen=True, omit_defaults=True):
     app: the location of the app in a shipped project. files: the project's digest; empty for a job's project.
     run: the run or job that stores the project; empty during submission, when the caller serves it.
 
-    deployed: the digests of the pushed apps that were current. versions: their app versions. hosts: the nodes that
-    accept pushes and offered the program.
+    deployed: the digests of the pushed apps that were current. versions: their app versions. release: the number of
+    the program's release, if it had one. hosts: otherwise, the nodes that accept apps and offered the program.
 
     For a job: epoch: that of its attempt. argv: the script's. snapshots: packed; see `meshnode.programs.script_state`.
     labels: the option of its metrics that have none, given on resuming because the code cannot be edited.
@@ -35,6 +35,7 @@ class RunCode(msgspec.Struct, frozen=True, omit_defaults=True):
     snapshots: bytes = b""
     labels: Labels | None = None
     in_script: bool = False
+    release: int = 0
 
     @property
     def is_shipped(self) -> bool:

@@ -1,13 +1,12 @@
-"""Deploys and reloads the app over HTTP.
+"""Releases and reloads apps over HTTP.
 
-GET /app             the hosts that accept apps, and their deployed versions
-POST /app/push       {"files": [{"path", "data" (base64), "executable"}], "to": [names], "tags": {K: V},
-                      "skip_build": false}
-POST /app/rollback   {"to": [names], "tags": {K: V}}
-POST /reload         reloads the app on this node, or on every node with {"all": true}
+GET /app             the retained releases, newest first; see `meshnode.workers.deploy.listing`
+POST /app/push       see `PushBody`
+POST /app/rollback   see `RollbackBody`
+POST /app/remove     see `AppName`
+POST /reload         reloads the apps on this node, or on every node with {"all": true}
 
-Push and rollback return {"hosts": [{"host", "version", "programs", "added", "changed", "removed"} or
-{"host", "error"}], "others": {version: [hosts]}}. "others" lists hosts that run the same programs from another version.
+A change returns {"started", "ended", "kept", "warnings"}: three lists of releases as in GET /app, and one of strings.
 """
 
 from __future__ import annotations
@@ -21,16 +20,19 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from meshnode.core.audit import audit
+from meshnode.core.run_warnings import RunWarnings
 from meshnode.gateway.http.request_body import decode_body, read_body
 from meshnode.mesh import Mesh
-from meshnode.server.node_protocol import ServedNode
+from meshnode.optimization.promotion import checked_promotion
 from meshnode.server.responses import json_response
 from meshnode.server.routes import node_of
+from meshnode.server.routes.programs import MAX_BODY_BYTES as MAX_STATES_BYTES
 from meshnode.shipping.bundle import MAX_BYTES, MAX_FILES, file_of
+from meshnode.workers.deploy import sender
+from meshnode.workers.deploy.listing import list_releases
 from meshnode.workers.deploy.reload import reload, reload_all
-from meshnode.workers.deploy.sender import HostResult, deploy_statuses, push, roll_back
 
-MAX_BODY_BYTES = MAX_BYTES * 4 // 3 + MAX_FILES * 1_200  # as base64, with the paths
+MAX_BODY_BYTES = MAX_BYTES * 4 // 3 + MAX_FILES * 1_200 + MAX_STATES_BYTES  # as base64, with the paths
 MAX_RELOAD_BYTES = 4096
 
 
@@ -42,41 +44,83 @@ class SentFile(msgspec.Struct, forbid_unknown_fields=True):
     executable: bool = False
 
 
-class HostSelection(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
-    """The target hosts. Empty means all hosts that accept apps."""
+class SentState(msgspec.Struct, forbid_unknown_fields=True):
+    """The state of one program. source: a label for the history."""
 
+    state: dict[str, Any]
+    source: str = ""
+
+
+class AppName(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
+    """Body of POST /app/remove. The name is empty for the unnamed app."""
+
+    name: str = ""
+
+
+class _Change(AppName, forbid_unknown_fields=True, kw_only=True):
     to: list[str] = []
     tags: dict[str, str] = {}
-
-
-class PushBody(HostSelection, forbid_unknown_fields=True, kw_only=True):
-    """Body of POST /app/push."""
-
-    files: list[SentFile]
     skip_build: bool = False
 
 
-async def list_hosts(request: Request) -> Response:
-    """List the hosts that accept apps."""
-    node = node_of(request)
-    return json_response(await deploy_statuses(node.mesh, node.members()))
+class RollbackBody(_Change, forbid_unknown_fields=True, kw_only=True):
+    """Body of POST /app/rollback; see `sender.roll_back`."""
+
+    release: int | None = None
+
+
+class PushBody(_Change, forbid_unknown_fields=True, kw_only=True):
+    """Body of POST /app/push; see `sender.push`. app: its location. states: by program."""
+
+    files: list[SentFile]
+    app: str = ""
+    states: dict[str, SentState] = {}
+    force: bool = False
+
+
+async def list_apps(request: Request) -> Response:
+    """List the releases."""
+    return json_response(await list_releases(node_of(request).mesh))
 
 
 async def push_app(request: Request) -> Response:
-    """Deploy an app to the selected hosts."""
-    node = node_of(request)
+    """Release an app."""
+    mesh = node_of(request).mesh
     content = await read_body(request, MAX_BODY_BYTES)
     body = await asyncio.to_thread(decode_body, content, PushBody)  # large, so decode off the event loop
     files = [file_of(one.path, one.data, executable=one.executable) for one in body.files]
-    hosts = await push(node.mesh, files, body.to, body.tags, skip_build=body.skip_build)
-    return _report(node, "app.push", hosts)
+    with RunWarnings().until_closed() as warnings:
+        states = [await checked_promotion(mesh, name, one.state, one.source) for name, one in body.states.items()]
+    outcome = await sender.push(
+        mesh,
+        files,
+        body.to,
+        body.tags,
+        name=body.name,
+        location=body.app,
+        states=states,
+        skip_build=body.skip_build,
+        force=body.force,
+    )
+    outcome.warnings += warnings
+    return await _report(mesh, "app.push", body.name, outcome)
 
 
 async def roll_back_app(request: Request) -> Response:
-    """Roll the selected hosts back to their previous app."""
-    node = node_of(request)
-    body = decode_body(await read_body(request, MAX_BODY_BYTES) or b"{}", HostSelection)
-    return _report(node, "app.rollback", await roll_back(node.mesh, body.to, body.tags))
+    """Return an app to an earlier release."""
+    mesh = node_of(request).mesh
+    body = decode_body(await read_body(request, MAX_BODY_BYTES) or b"{}", RollbackBody)
+    outcome = await sender.roll_back(
+        mesh, body.to, body.tags, name=body.name, number=body.release, skip_build=body.skip_build
+    )
+    return await _report(mesh, "app.rollback", body.name, outcome)
+
+
+async def remove_app(request: Request) -> Response:
+    """Stop serving an app."""
+    mesh = node_of(request).mesh
+    body = decode_body(await read_body(request, MAX_RELOAD_BYTES) or b"{}", AppName)
+    return await _report(mesh, "app.remove", body.name, await sender.remove(mesh, body.name))
 
 
 class ReloadBody(msgspec.Struct, forbid_unknown_fields=True):
@@ -101,28 +145,19 @@ async def reload_app(request: Request) -> Response:
     return json_response({"reloaded": reloaded})
 
 
-def _report(node: ServedNode, action: str, hosts: list[HostResult]) -> Response:
-    versions = {one["host"]: one.get("version", "failed") for one in hosts}
-    audit(action, target=", ".join(versions), versions=versions)
-    return json_response(_with_others(node.mesh, hosts))
-
-
-def _with_others(mesh: Mesh, hosts: list[HostResult]) -> dict[str, Any]:
-    """Build the response, adding hosts that run the same programs from another app version."""
-    versions = {one["version"] for one in hosts if "error" not in one}
-    programs = {name for one in hosts for name in one.get("programs", ())}
-    targets = {one["host"] for one in hosts}
-    others: dict[str, list[str]] = {}
-    for member in mesh.members():
-        concerned = member.state == "alive" and member.name not in targets and programs & member.programs
-        if concerned and member.app not in versions:
-            others.setdefault(member.app, []).append(member.name)
-    return {"hosts": hosts, "others": others}
+async def _report(mesh: Mesh, action: str, name: str, outcome: sender.Outcome) -> Response:
+    audit(action, target=name or "unnamed", started=outcome.started, ended=outcome.ended)
+    releases = await list_releases(mesh)
+    report: dict[str, Any] = {"warnings": outcome.warnings}
+    for key, numbers in (("started", outcome.started), ("ended", outcome.ended), ("kept", outcome.kept)):
+        report[key] = [one for one in releases if one["release"] in numbers]
+    return json_response(report)
 
 
 ROUTES = [
-    Route("/app", list_hosts),
+    Route("/app", list_apps),
     Route("/app/push", push_app, methods=["POST"]),
     Route("/app/rollback", roll_back_app, methods=["POST"]),
+    Route("/app/remove", remove_app, methods=["POST"]),
     Route("/reload", reload_app, methods=["POST"]),
 ]

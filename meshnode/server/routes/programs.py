@@ -14,6 +14,7 @@ from meshnode.core.fan_out import request_all
 from meshnode.core.run_warnings import RunWarnings
 from meshnode.errors import InvalidInput
 from meshnode.evaluation.budget_check import budget_gaps
+from meshnode.evaluation.scheduler.code_view import view_of_release
 from meshnode.evaluation.scheduler.eligible_nodes import unknown_program_error, versions_of
 from meshnode.gateway.http.request_body import parse_body
 from meshnode.gateway.key_scope import may_call, programs_of
@@ -23,6 +24,7 @@ from meshnode.server.node_protocol import ServedNode
 from meshnode.server.responses import error_response, json_response
 from meshnode.server.routes import node_of
 from meshnode.server.status.node_status import GetNodeStatus
+from meshnode.workers.deploy.rules import hosts_of
 
 STATUS_TIMEOUT_S = 2.0
 MAX_BODY_BYTES = 16 * 1024 * 1024
@@ -33,7 +35,8 @@ _INTERNAL_INPUTS = "mesh.dspy."
 
 async def check_budget(request: Request) -> Response:
     """Build the program, and list as "warnings" its model requests that no budget can limit."""
-    gaps = await budget_gaps(node_of(request).mesh, request.path_params["name"], {})
+    name = request.path_params["name"]
+    gaps = await budget_gaps(view_of_release(node_of(request).mesh, name), name, {})
     return json_response({"warnings": [f"the budget cannot cover {gap}" for gap in gaps]})
 
 
@@ -47,21 +50,23 @@ async def list_programs(request: Request) -> Response:
     found: list[dict[str, Any]] = []
     for name in sorted({program for one in members for program in one.programs}):
         having = [one for one in members if name in one.programs]
+        if (release := node.mesh.state.machine.releases.of_program(name)) is not None:
+            having = hosts_of(release, having)
         unable = {one.name: why for one in having if (why := unbuilt[one.node_id].get(name))}
         able = sorted(one.name for one in having if name not in unbuilt[one.node_id])
         entry: dict[str, Any] = {"name": name, "nodes": able}
         if unable:
             entry["unable"] = unable
-        if len(versions := versions_of(members, name)) > 1:
+        if len(versions := versions_of(having, name)) > 1 and not (release and release.name):
             entry["versions"] = versions
         found.append(entry)
     return json_response(found)
 
 
 class PromoteBody(msgspec.Struct, forbid_unknown_fields=True):
-    """Body of POST /programs/NAME/promote. source: a label for the history."""
+    """Body of POST /programs/NAME/promote. state: or an earlier version's number. source: a label for the history."""
 
-    state: dict[str, Any]
+    state: dict[str, Any] | int
     source: str = ""
 
 

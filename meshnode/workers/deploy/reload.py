@@ -16,7 +16,7 @@ from meshnode.core.text.suggestions import did_you_mean
 from meshnode.errors import MeshError, Unreachable
 from meshnode.mesh import Member, Mesh, Request
 
-TIMEOUT_S = 600.0  # loading may take a minute and restarts if the files change; a push also builds every program
+TIMEOUT_S = 600.0  # loading may take a minute and restarts if the files change
 
 
 class Reloaded(msgspec.Struct, array_like=True, frozen=True):

@@ -188,10 +188,15 @@ class RoleProcesses:
         self._step(self._roles[found[0]].supervisor, RestartRequested(path))
         return found
 
-    def follow_version(self, version: str) -> None:
-        """Reload each role that runs a different app version; old processes drain."""
+    def follow_version(self, version: str | None) -> None:
+        """Reload each role that runs a different app version, or all for None; old processes drain."""
         for path, local in self._roles.items():
-            if version and local.pool is not None and local.task is None and local.pool.version not in ("", version):
+            if (
+                version != ""
+                and local.pool is not None
+                and local.task is None
+                and local.pool.version not in ("", version)
+            ):
                 local.task = asyncio.get_running_loop().create_task(self._reload(path, local, local.pool))
 
     async def _reload(self, path: str, local: _LocalRole, pool: WorkerPool) -> None:

@@ -3,8 +3,9 @@
 import asyncio
 from types import SimpleNamespace
 
-from meshnode.mesh import Caller
 from meshnode.workers.deploy.receiver import AppReceiver
+
+from meshnode.mesh import Caller
 from meshnode.workers.deploy.reload import Reloaded
 
 CALLER = Caller("a" * 32, 0.0)

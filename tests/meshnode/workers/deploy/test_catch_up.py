@@ -3,13 +3,13 @@
 from types import SimpleNamespace
 
 import pytest
+from meshnode.workers.deploy.receiver import DeployApp, RollBackApp
 
 from meshnode.errors import MeshError
 from meshnode.programs.app import App
 from meshnode.shipping.bundle import file_of
 from meshnode.workers.deploy import catch_up, initial_app
 from meshnode.workers.deploy.app_store import AppStore, Push
-from meshnode.workers.deploy.receiver import DeployApp, RollBackApp
 from meshnode.workers.deploy.sender import push, roll_back
 from tests.meshnode.jobs.conftest import lab as lab
 from tests.meshnode.workers.deploy.receiver_host import Host

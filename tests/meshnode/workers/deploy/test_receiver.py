@@ -4,12 +4,12 @@ import asyncio
 import time
 
 import pytest
+from meshnode.workers.deploy.receiver import DeployApp, GetDeployStatus, RollBackApp, open_app_store
 
 from meshnode import Config
 from meshnode.errors import AppError, ConfigError, InvalidInput, MeshError, Overloaded
 from meshnode.shipping.bundle import file_of
 from meshnode.workers.deploy.app_store import AppStore, FileChanges, Push
-from meshnode.workers.deploy.receiver import DeployApp, GetDeployStatus, RollBackApp, open_app_store
 from tests.meshnode.workers.deploy.receiver_host import Host
 
 
