@@ -180,21 +180,19 @@ def test_run_keeps_its_version_through_pushes_a_pause_and_a_restart(lab):
     lab.gate.touch()
     lab.command("runs", "resume", run)
     assert [lab.score(run), lab.score(later)] == [100, 100]
-    lab.command("app", "push", str(lab.project("four")))
-    assert json.loads((lab.folder / "apps-a/retained.json").read_text()) == {}
 
 
-def test_host_that_joins_with_another_version_takes_no_part(lab):
+def test_host_that_joins_later_runs_the_release_that_a_run_started_with(lab):
     node = lab.start("a", app="shipped:app")
     lab.command("app", "push", str(lab.project("one")))
     run = lab.submit(lab.folder / "project-one")
     lab.wait_for_rows(run)
-    lab.start("b", app="shipped:app")
     lab.command("app", "push", str(lab.project("two")))
-    wait_until(lambda: "b" in get(node.http, "/programs")[0]["nodes"])
+    lab.start("b", app="shipped:app")
+    wait_until(lambda: any(one["name"] == "b" and one["busy"] for one in get(node.http, "/members")), "b to get rows")
     lab.gate.touch()
     result = lab.command("runs", "wait", run, "--json")
-    assert (result["score"], list(result["nodes"])) == (100, ["a"])
+    assert (result["score"], result["nodes"].get("b", 0) > 0) == (100, True)
 
 
 @pytest.mark.parametrize(("flags", "is_remote"), [((), True), (("--secret", "SEARCH_KEY"), False)])

@@ -128,7 +128,7 @@ def test_no_canary_leaves_the_host_that_owns_it(cluster, provider):
             assert (folder / f"{name}.csv").exists(), output
             rows = (folder / f"{name}.csv").read_text()
             assert rows.count(f"leaked {HIDDEN}") == leaks, rows
-        assert "peer runs version" in run("app", "push", str(project), "--node=owner")
+        assert "release 1 runs on peer" in run("app", "push", str(project), "--node=owner")
         for node in (peer, owner):
             assert HIDDEN in request(node, "/data/runs/last/rows?at=0&whole")
             for route in documented_routes():

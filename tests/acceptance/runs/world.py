@@ -252,8 +252,10 @@ class World:
         source = (PROJECT / "app.py").read_bytes() + f"# version {len(self.pushes)}\n".encode()
         reply = self.post(node, "/app/push", {"files": [{"path": "app.py", "data": _base64(source)}]})
         self.changed_at.append(time.monotonic())
-        versions = {one.get("version") for one in (reply or {}).get("hosts", [])}
-        self.pushes.append(versions.pop() if len(versions) == 1 else None)  # a host that fails keeps its app
+        versions = {one.get("version") for one in (reply or {}).get("started", [])}
+        self.pushes.append(
+            versions.pop() if len(versions) == 1 else None
+        )  # it may have failed, or have an unknown outcome
 
     def write(self, node, value):
         if reply := self.post(node, "/variables/x", {"op": "set", "value": str(value)}):

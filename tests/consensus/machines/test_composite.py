@@ -115,7 +115,7 @@ def test_a_snapshot_is_restored_into_the_tables_that_readers_already_hold() -> N
     source, machine = Machine(), Machine()
     tables = dict(vars(machine))
     machine.restore(source.snapshot())
-    for name in ("ledger", "runs", "api_keys", "promotions", "variables", "sessions", "rounds"):
+    for name in ("ledger", "runs", "api_keys", "promotions", "releases", "variables", "sessions", "rounds"):
         assert getattr(machine, name) is tables[name], name
 
 

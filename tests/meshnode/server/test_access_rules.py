@@ -42,8 +42,8 @@ RULES = {
         /call /leave /reload /sign-in/link /models/check /models/keys/shared /models/reload /security/reload
     """,
     ("admin", "POST", "mesh"): """
-        /advice /app/push /app/rollback /demos /demos/cancel /ecosystems/restart /evaluate /event /query /raft
-        /models/keys /models/keys/revoke /models/limits /data/runs/{run}/discard /data/pruned-runs
+        /advice /app/push /app/remove /app/rollback /demos /demos/cancel /ecosystems/restart /evaluate /event /query
+        /raft /models/keys /models/keys/revoke /models/limits /data/runs/{run}/discard /data/pruned-runs
         /detached-runs /detached-runs/{run}/{action} /jobs /jobs/{run}/check-reuse /sweeps /sweeps/{sweep}/{action}
         /programs/{name}/check-budget /programs/{name}/preview /programs/{name}/promote /programs/{name}/rollback
         /invitations /invitations/revoke /security/revoke /security/rotate /variables/{name}

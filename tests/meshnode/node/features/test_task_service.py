@@ -16,6 +16,7 @@ from meshnode.mesh import Caller
 from meshnode.node.features.task_service import TaskService
 from meshnode.programs.app import load_app
 from meshnode.workers.deploy.reload import Reload
+from tests.meshnode.instant_state import InstantState
 
 APP = """
 import meshnode
@@ -27,6 +28,8 @@ ANYBODY = Caller("aa", 0.0)
 
 class Nowhere:
     """A stub mesh that receives no requests."""
+
+    state = InstantState()
 
     def serve(self, kind: Any, responder: Any) -> None:
         del kind, responder

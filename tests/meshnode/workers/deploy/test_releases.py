@@ -1,0 +1,242 @@
+"""Pushes, rollbacks and promotions on real nodes in this process."""
+
+import asyncio
+import io
+
+import pytest
+
+from meshnode import Config, Node
+from meshnode.backup.records import AppArchive
+from meshnode.backup.restore import restore_backup, verify_backup
+from meshnode.core.serialization import pack, unpack
+from meshnode.errors import AppError, InvalidInput, MeshError, Unreachable
+from meshnode.evaluation.scheduler.messages import RunTask
+from meshnode.node.features import hosted_apps
+from meshnode.node.features import node as node_module
+from meshnode.optimization.promotion import checked_promotion
+from meshnode.shipping.bundle import file_of
+from meshnode.workers.deploy import sender
+from meshnode.workers.deploy.listing import list_releases
+from tests.meshnode.backup import backups
+from tests.meshnode.jobs.conftest import lab as lab
+from tests.meshnode.shipping.wheels import local_index, write_wheel
+from tests.support.waiting import until
+
+#: Its program loads only a state that has the key of its code.
+APP = """
+import os, meshnode
+app = meshnode.App()
+
+@app.program({program!r}, timeout_s=900)
+class Program:
+    word = None
+
+    def __init__(self):
+        {building}
+
+    def load_state(self, state):
+        self.word = state[{key!r}]
+
+    def __call__(self, inputs):
+        return {{"answer": [{key!r}, self.word]}}
+"""
+
+
+@pytest.fixture(autouse=True)
+def no_import_into_this_process(monkeypatch):
+    monkeypatch.setattr(node_module, "load_node_app", lambda config: asyncio.sleep(0))
+
+
+def source(key, program="qa", building="pass"):
+    return APP.format(key=key, program=program, building=building)
+
+
+async def push(node, files, state=None, *, on=(), tags=None, **options):
+    files = {"app.py": files} if isinstance(files, str) else files
+    states = [] if state is None else [await checked_promotion(node.mesh, "qa", state, "file")]
+    sent = [file_of(path, text.encode()) for path, text in files.items()]
+    return await sender.push(node.mesh, sent, on, tags or {}, states=states, **options)
+
+
+async def answer(node, program="qa", **options):
+    return (await node.programs.call(program, {}, **options)).prediction["answer"]
+
+
+def roll_back(node, **options):
+    return sender.roll_back(node.mesh, options.pop("on", ()), {}, **options)
+
+
+async def test_code_and_state_go_forward_and_back_together(lab):
+    a = await lab.start("a")
+    await push(a, source("one"))
+    await a.programs.promote("qa", {"one": "promoted later"})
+    with pytest.raises(AppError, match=r"nothing has changed.*version 1, so push with --state qa=FILE"):
+        await push(a, source("two"))
+    assert (await push(a, source("two"), {"two": "pushed"})).started == [2]
+    assert (await push(a, source("two"), {"two": "pushed"})).kept == [2]
+    assert await answer(a) == ["two", "pushed"]
+    for change in (a.programs.rollback("qa"), a.programs.promote("qa", 1)):
+        with pytest.raises(InvalidInput, match="cannot be loaded"):
+            await change
+    await roll_back(a)
+    response = await a.programs.call("qa", {})
+    assert (response.prediction["answer"], response.release, response.version) == (["one", "promoted later"], 1, 1)
+    await roll_back(a)
+    await a.programs.promote("qa", {"two": "worse"})
+    assert (await a.programs.promote("qa", 2)).source == "version 2"
+    assert await answer(a) == ["two", "pushed"]
+    await sender.remove(a.mesh, "")
+    assert (a.mesh.me.programs, a.programs.names()) == (set(), [])
+    await roll_back(a, number=1)
+    assert await answer(a) == ["one", "promoted later"]
+    assert a.mesh.state.machine.releases.get(1).timeouts_s == {"qa": 900}
+    listed = [(one["release"], one["programs"]["qa"]["version"], one["hosts"]) for one in await list_releases(a.mesh)]
+    assert listed == [(2, 4, []), (1, 1, ["a"])]
+
+
+async def test_a_program_that_cannot_serve_degrades_health_until_its_state_is_fixed(lab):
+    a = await lab.start("a")
+    await push(a, source("one"), {"two": "for other code"}, skip_build=True)
+    with pytest.raises(MeshError, match="KeyError"):
+        await answer(a)
+    assert await answer(a, state={"one": "given"}) == ["one", "given"]
+    assert "KeyError" in a.health()["workers"]["problem"]
+    await a.programs.promote("qa", {"one": "fixed"})
+    assert a.health()["workers"]["status"] == "ok"
+
+
+async def test_apps_run_side_by_side_and_do_not_harm_each_other(lab):
+    a = await lab.start("a")
+    await push(a, source("one"), {"one": "kept"})
+    other = {"pyproject.toml": "", "src/books/main.py": source("other", "rank")}
+    for files, options, reason in [
+        (source("other", "rank"), {}, "would remove the promoted 'qa'"),
+        (source("one"), {"name": "books"}, "'qa' belongs to the unnamed app"),
+        (other, {}, "no app.py"),
+        (other, {"location": "../main.py:app"}, "not among the files"),
+        (source("other", "rank"), {"name": "books", "state": {}}, "has no program 'qa'"),
+        (source("one"), {"tags": {"gpu": "yes"}}, "no matching host"),
+    ]:
+        with pytest.raises(InvalidInput, match=reason):
+            await push(a, files, **options)
+    await push(a, other, name="books", location="books.main:app")
+    assert [await answer(a), await answer(a, "rank")] == [["one", "kept"], ["other", None]]
+    await roll_back(a, name="books")
+    assert (a.mesh.me.programs, await answer(a)) == ({"qa"}, ["one", "kept"])
+
+
+async def test_a_call_that_has_not_seen_the_first_release_runs_in_the_hosts_own_app(lab, tmp_path, monkeypatch):
+    (tmp_path / "app.py").write_text(source("own"))
+    monkeypatch.chdir(tmp_path)
+    settings = {
+        "key_file": tmp_path / "mesh.key",
+        "accept_apps": tmp_path / "a",
+        "port": 0,
+        "http": False,
+        "workers": 1,
+    }
+    a = lab.nodes.running["a"] = Node(Config(name="a", app="app:app", **settings))
+    await a.start()
+    await a.programs.promote("qa", {"own": "state"})
+    with pytest.raises(InvalidInput, match="would remove the promoted 'qa'"):
+        await push(a, source("other", "rank"))
+    await push(a, source("one"), {"one": "state"})
+    late = RunTask("qa", pack({}), b'{"own": "state"}', is_unreleased=True)
+    assert unpack((await a.mesh.request("a", late)).prediction)["answer"] == ["own", "state"]
+    assert await answer(a) == ["one", "state"]
+    await roll_back(a)
+    assert await answer(a) == ["own", "state"]
+
+
+@pytest.mark.slow
+async def test_hosts_converge_on_the_releases_that_are_meant_for_them(lab, tmp_path, monkeypatch):
+    monkeypatch.setattr(hosted_apps, "RETRY_S", 0.1)
+    server = await lab.start("server", accepts=False, data_dir=tmp_path / "data")
+    await lab.start("b", voter="never", tags={"gpu": "yes"})
+    c = await lab.start("c", voter="never")
+    obstacle = tmp_path / "obstacle"
+    fails_on_c = source(
+        "one", building=f"assert not ('/c/' in __file__ and os.path.exists({str(obstacle)!r})), 'no GPU'"
+    )
+    obstacle.touch()
+    with pytest.raises(AppError, match=r"because of c.*no GPU"):
+        await push(server, fails_on_c)
+    assert await list_releases(server.mesh) == []
+    await push(server, fails_on_c, {"one": "state"}, tags={"gpu": "yes"})
+    await push(server, source("other", "rank"), on=["c"])
+    assert [one.programs for one in server.members()] == [{"qa"}, {"rank"}, set()]
+    with pytest.raises(Unreachable, match="c is the last host of the program 'rank'"):
+        await c.leave()
+    await roll_back(server, on=["c"])
+    assert (c.mesh.me.programs, await answer(c)) == (set(), ["one", "state"])
+
+    await lab.nodes.crash("c")
+    await push(server, f"open({str(obstacle)!r}).read() if '/c/' in __file__ else 0\n" + source("two"), {"two": "new"})
+    await until(lambda: len(list(tmp_path.glob("data/app-archives/*"))) == 3, "the server to keep all files")
+    await lab.nodes.crash("b")
+    await until(lambda: "no host runs 'qa'" in server.health().get("programs", {}).get("problem", ""))
+    obstacle.unlink()
+    c = await lab.start("c", voter="never")
+    await until(lambda: "FileNotFoundError" in (c.health()["workers"].get("problem") or ""), "c to report the release")
+    obstacle.touch()
+    await until(lambda: "programs" not in server.health(), "c to try again")
+    assert await answer(server) == ["two", "new"]
+
+
+@pytest.mark.slow
+async def test_a_host_keeps_its_app_when_the_mesh_loses_its_state(lab):
+    await push(await lab.start("a"), source("one"))
+    await lab.nodes.crash("a")
+    a = await lab.start("a")
+    assert await answer(a) == ["one", None]
+    await until(lambda: a.mesh.state.machine.releases.of_program("qa"), "the release")
+    assert await answer(a) == ["one", None]
+
+
+@pytest.mark.slow
+async def test_a_backup_restores_releases_with_their_package_versions_and_hides_credentials(lab, tmp_path, monkeypatch):
+    for name, value in local_index(tmp_path / "wheels").items():
+        monkeypatch.setenv(name, value)
+    a = await lab.start("a", data_dir=tmp_path / "data")
+    files = {"app.py": "import greeting\n" + source("one").replace("self.word]", "self.word, greeting.VERSION]")}
+    files["requirements.txt"] = "greeting\n# private @ https://user:made-up-password@example.org/private.whl"
+    await push(a, files, {"one": "state"})
+    records = await backups.take(a)
+    assert sum(isinstance(one, AppArchive) for one in records) == 1
+    backup = backups.file_of(*records)
+    assert b"made-up-password" not in backup
+    await lab.nodes.crash("a")
+
+    write_wheel(tmp_path / "wheels", "greeting", "3")
+    restore_backup(
+        io.BytesIO(backup), verify_backup(io.BytesIO(backup)), tmp_path / "new", f"sqlite:///{tmp_path}/b.db"
+    )
+    b = await lab.start("b", data_dir=tmp_path / "new")
+    await until(lambda: b.mesh.me.programs, "the release")
+    assert await answer(b) == ["one", "state", "2"]
+
+
+@pytest.mark.parametrize(("tags", "reason"), [({}, None), ({"gpu": "yes"}, "large.*weights")])
+async def test_only_the_roles_of_a_host_are_built_there(lab, tags, reason):
+    team = source("one") + (
+        "app.program('large')(lambda: open('weights'))\n"
+        "gpu = meshnode.role('large', tags={'gpu': 'yes'})\n"
+        "app.add(meshnode.ecosystem('team', coordinator=lambda inputs: {}, gpu=gpu))"
+    )
+    a = await lab.start("a", tags=tags)
+    if reason is None:
+        assert (await push(a, team)).started == [1]
+    else:
+        with pytest.raises(AppError, match=reason):
+            await push(a, team)
+
+
+async def test_the_last_host_of_a_model_retires_only_by_force(lab):
+    model = {"small": {"base": "http://127.0.0.1:9/v1"}}
+    await lab.start("server", accepts=False)
+    b = await lab.start("b", accepts=False, voter="never", models=model)
+    with pytest.raises(Unreachable, match="b is the last host of the model 'small'"):
+        await b.retire()
+    assert b.serving
+    await b.retire(force=True)
+    assert not b.serving
