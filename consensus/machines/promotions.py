@@ -151,6 +151,11 @@ class Promotions:
             versions = (*record.versions, msgspec.structs.replace(version, previous=previous))
         self._change(program, versions, "rollback", by, at)
 
+    def skip_numbers(self, program: str, last_number: int) -> None:
+        """Number a program's next versions above this one."""
+        record = self.of(program)
+        self._records[program] = msgspec.structs.replace(record, last_number=max(record.last_number, last_number))
+
     def dump(self) -> bytes:
         """Serialize the records for a snapshot."""
         return msgspec.msgpack.encode(self._records)

@@ -50,8 +50,9 @@ class Release(msgspec.Struct, frozen=True, omit_defaults=True):
     """One version of the app `name`, which is empty for the unnamed app. Its number is 0 until it is stored.
 
     hosts, tags: restrict where it runs, by host name. is_adopted: a host had it before the mesh knew of it.
-    From its build: programs. version: see `Member.app`. timeouts_s: those that programs declare. requirements,
-    packages: the versions to install, and the identity of the list from which they were resolved.
+    From its build: programs. version: see `Member.app`. timeouts_s: those that programs declare. steps: a digest
+    of each DSPy program's predictors and their fields. packages, requirements: the versions to install, and the
+    identity of the list from which they were resolved.
     replaced: the releases that ended when it last started. ended_at: None while it is current.
     states: once it has ended, the number of each program's last version, unless that is 0.
     """
@@ -68,6 +69,7 @@ class Release(msgspec.Struct, frozen=True, omit_defaults=True):
     programs: tuple[str, ...] = ()
     version: str = ""
     timeouts_s: dict[str, float] = {}
+    steps: dict[str, str] = {}
     requirements: str = ""
     packages: dict[str, str] = {}
     replaced: tuple[int, ...] = ()
@@ -78,6 +80,10 @@ class Release(msgspec.Struct, frozen=True, omit_defaults=True):
     def is_current(self) -> bool:
         """Whether it has not ended."""
         return self.ended_at is None
+
+    def has_other_steps(self, other: Release, program: str) -> bool:
+        """Return whether a program's predictors are known to differ between two releases."""
+        return len({self.steps.get(program), other.steps.get(program)} - {None}) == 2
 
     def is_for(self, host: str, tags: Mapping[str, str]) -> bool:
         """Return whether a host with this name and these tags should run it."""
@@ -204,6 +210,18 @@ class Releases:
         self._shelve(command.program, before)
         self._trim()
         return result
+
+    def keep_later(self, later: Releases, at: float) -> None:
+        """Add the releases that a later state has beyond these, as ended ones. No number is then used twice."""
+        for program, record in later._promotions:
+            self._promotions.skip_numbers(program, record.last_number)
+        for release in (one for one in later if one.number > self._stored.last_number):
+            states = {one: version for one in release.programs if (version := later.version_in(release, one))}
+            self._stored.shelved += [one for one in states.items() if self.version(one[0], one[1].number) is None]
+            numbers = {program: version.number for program, version in states.items()}
+            ended = replace(release, ended_at=release.ended_at or at, states=numbers)
+            self._stored.releases = {ended.number: ended, **self._stored.releases}  # a rollback does not undo it
+        self._stored.last_number = max(self._stored.last_number, later._stored.last_number)
 
     def dump(self) -> bytes:
         """Serialize the releases for a snapshot."""

@@ -1,4 +1,4 @@
-"""Finds what a data directory knows of the time after a backup, and keeps its revocations, spending and newer runs.
+"""Finds what a data directory knows of the time after a backup, and keeps its revocations, spend, releases and runs.
 
 Each state that the directory still has counts: the current one, and those that earlier restores have set aside. A
 state is later than the backup if its log index is, because indexes also grow from one epoch to the next.
@@ -6,6 +6,7 @@ state is later than the backup if its log index is, because indexes also grow fr
 
 from __future__ import annotations
 
+import time
 from collections.abc import Collection, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -97,6 +98,12 @@ def keep_spending(machine: Machine, later: LaterStates) -> None:
         for copy in copies_of_default(state.ledger):
             ledger.set_limit(Limit(copy, default_limits(ledger, copy.removesuffix(COPY_SUFFIX))))
         ledger.keep_spending(state.ledger, machine.log_ms)
+
+
+def keep_newer_releases(machine: Machine, later: LaterStates) -> None:
+    """Retain the releases that were made after a backup, which newer runs need. The backup's are current."""
+    if later.machines and any(machine.releases):  # otherwise the hosts go on with the apps that they have
+        machine.releases.keep_later(later.machines[0].releases, time.time())
 
 
 def keep_newer_runs(machine: Machine, later: LaterStates, node_id: str, stored: Collection[str]) -> set[str]:

@@ -22,7 +22,14 @@ from consensus.machines.composite import Machine, SnapshotRefused
 from consensus.machines.runs import ACTIVE, Copy
 from meshnode.backup import run_pages
 from meshnode.backup.ended_runs import EndedRuns, SavedRun, find_ended_runs
-from meshnode.backup.later_states import KeyChanges, keep_newer_runs, keep_revocations, keep_spending, read_later_states
+from meshnode.backup.later_states import (
+    KeyChanges,
+    keep_newer_releases,
+    keep_newer_runs,
+    keep_revocations,
+    keep_spending,
+    read_later_states,
+)
 from meshnode.backup.records import AppArchive, DamagedBackup, End, Header, RunPage, SpendRows, StateChunk, read_records
 from meshnode.core.decode_errors import UNDECODABLE
 from meshnode.core.host.atomic_files import write_atomic
@@ -129,6 +136,7 @@ def restore_backup(file: BinaryIO, contents: Contents, data_dir: Path, runs_url:
         epochs = _next_epochs(contents, fences)
         keys = keep_revocations(contents.machine, later, header.created)
         keep_spending(contents.machine, later)
+        keep_newer_releases(contents.machine, later)
         ended = EndedRuns()
         if isinstance(store, SqlCopies):
             _fence(store, epochs, saved)  # so that no node which shares the store ends a run after the check

@@ -37,6 +37,6 @@ class StaleHeader:
     def _freshness_for(self, path: str) -> Freshness | None:
         if path.startswith(("/variables", "/evaluate", "/demos")):
             return self._node.variables.state.freshness
-        if path in ("/models/limits", "/models/spent") or path.startswith("/programs/"):
+        if path in ("/app", "/models/limits", "/models/spent") or path.startswith("/programs/"):
             return self._node.mesh.state.freshness
         return None

@@ -131,7 +131,10 @@ def create_overlay(overlay: Path, entry: Path | None, needs: Requirements, paths
             for name in _OWN_PACKAGES:
                 (packages / name).symlink_to(_SOURCE_ROOT / name)
     if uses_node:
-        lines += [f"import site; site.addsitedir({str(folder)!a})" for folder in node_site_folders()]
+        # A project need not install itself. Its src/ comes right after the packages that it asks for, to hide none.
+        source = [str(needs.folder / "src")] if needs.active is None and (needs.folder / "src").is_dir() else []
+        node = [f"import site; site.addsitedir({str(folder)!a})" for folder in node_site_folders()]
+        lines += [*source, *node] if needs.is_declared else [*node, *source]
         if sys.prefix != sys.base_prefix:
             _copy_scripts(Path(sys.prefix), overlay)
     (packages / "~base.pth").write_text("\n".join(lines) + "\n")  # sorts last, so that the checkout comes first

@@ -115,7 +115,7 @@ class ProjectCache:
                 if needs.is_declared or needs.extra or needs.active:
                     needs, base = await self._enter_packages(stack, needs, earlier, on_output)
                 private = await stack.enter_async_context(self.temporary_folder())
-                paths = active.paths if active else _source_folders(folder)
+                paths = active.paths if active else []
                 environment = await run_to_completion(partial(create_overlay, private, base, needs, paths))
                 # A library's load_dotenv() searches upwards from its own file, and must not reach the host's.
                 (self._root / ".env").touch()
@@ -190,12 +190,6 @@ async def write_project(project: Project, chunks: AsyncIterator[bytes], target: 
     except OSError as error:
         kind = StorageError if error.errno in (errno.ENOSPC, errno.EDQUOT) else MeshError  # another host may have room
         raise kind(f"the project can't be written to {target}: {error.strerror or error}") from None
-
-
-def _source_folders(folder: Path) -> list[str]:
-    """Return the folder that `pip install -e .` would import from, because a project need not install itself."""
-    is_src_layout = (folder / "pyproject.toml").is_file() and not (folder / "src/__init__.py").exists()
-    return ["src"] if is_src_layout and (folder / "src").is_dir() else []
 
 
 def _shortfall(needs: Requirements, active: ActiveEnvironment | None, entry: Path | None) -> str:

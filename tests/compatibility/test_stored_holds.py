@@ -5,6 +5,7 @@ import json
 import pytest
 from click.testing import CliRunner
 
+from consensus.machines.formats import RELEASES as RELEASED
 from meshnode.cli.optimize.demos import demos
 from meshnode.cli.optimize.selection_file import read_selection
 from tests.compatibility.holds_store import (
@@ -38,7 +39,7 @@ def expected(folder):
 
 async def test_the_state_is_whole_and_names_pass_to_their_oldest_waiters(folder, expected, tmp_path):
     async with host_in(folder, tmp_path) as node:
-        assert await state_of(node) == expected["state"]
+        assert await state_of(node) == expected["state"] | {"format": RELEASED}  # the app is pushed again
         for name in PARTS:
             for waiter in WAITERS[1:]:
                 assert await node.variables.get(name, consistency="linearizable") == waiter

@@ -7,6 +7,7 @@ import pytest
 from click.testing import CliRunner
 
 import meshnode.dspy
+from consensus.machines.formats import RELEASES as RELEASED
 from meshnode.cli.optimize.demos import demos
 from meshnode.evaluation.state_loading import state_as_object
 from tests.compatibility.releases import RELEASES, copy_of
@@ -49,7 +50,7 @@ def test_the_file_of_a_selection_verifies_and_is_shown(folder):
 
 async def test_the_state_is_whole_and_stopped_selections_resume(folder, expected, tmp_path):
     async with host_in(folder, tmp_path) as node:
-        assert await state_of(node) == expected["state"]
+        assert await state_of(node) == expected["state"] | {"format": RELEASED}  # the app is pushed again
 
         before, after = expected["stopped"]["commitments"], expected["stopped"]["decided"]
         undecided = await node.demos.select("upper", EXAMPLES, run=before["run"], **OPTIONS)

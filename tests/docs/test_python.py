@@ -28,7 +28,7 @@ KNOWN = (
 OWN = re.compile(r'module named "app"|missing-imports')
 RUN = ("variables.md", "channels.md")
 #: Values in the audit log that look like attributes of `app`.
-AUDIT_ACTIONS = {"app.push", "app.rollback", "app.reload"}
+AUDIT_ACTIONS = {"app.push", "app.rollback", "app.remove", "app.reload"}
 
 
 def python(page: Path) -> list[Piece]:

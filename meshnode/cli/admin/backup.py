@@ -152,7 +152,7 @@ def restore(
             report |= {"revoked_keys": done.keys.revoked, "expired_keys": done.keys.expired}
         print_json(report)
         return
-    counts = ", ".join(f"{key}: {report[key]}" for key in ("variables", "keys", "limits", "runs"))
+    counts = ", ".join(f"{key}: {report[key]}" for key in ("variables", "keys", "limits", "runs", "releases"))
     if done is None:
         print_status(f"{name} is intact: mesh {report['mesh_id']} ({counts}); nothing was changed")
         return
@@ -229,6 +229,7 @@ def _describe(contents: Contents) -> dict[str, Any]:
         "keys": sum(1 for _ in machine.api_keys),
         "limits": len(machine.ledger),
         "runs": len(contents.runs),
+        "releases": sum(1 for _ in machine.releases),
         "warnings": list(contents.warnings),
     }
 

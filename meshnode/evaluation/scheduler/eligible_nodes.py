@@ -81,11 +81,14 @@ def unknown_program_error(program: str, offered: Sequence[str], subject: str = "
 
 def no_eligible_node_error(others: Iterable[Member], program: str, tags: Mapping[str, str]) -> MeshError:
     """Build an error that explains why no member is eligible and how to fix it."""
-    nodes = [member for member in others if member.state == "alive" and member.role == "node"]
+    members = list(others)
+    nodes = [member for member in members if member.state == "alive" and member.role == "node"]
     if not nodes:
         return Unreachable(f"no other node is alive in this mesh; {add_node()}, or evaluate locally")
     able = [member for member in nodes if program in member.programs]
     if not able:
+        if down := sorted(member.name for member in members if program in member.programs and not member.retiring):
+            return Unreachable(f"the nodes that have {program!r} are down: {', '.join(down)}; start one of them")
         offered = sorted({name for member in nodes for name in member.programs})
         return unknown_program_error(program, offered, "no other node")
     if not any(member.slots for member in able):

@@ -65,7 +65,7 @@ class _Workers(_NodeFeature):
 
     async def evacuate(self, *, force: bool) -> None:
         if not force:
-            await refuse_if_last_host(self._parts.work.mesh, self._parts.work.programs, self._parts.models.own)
+            await refuse_if_last_host(self._parts.work.mesh, self._parts.models.own)
 
     def withdraw(self) -> None:
         self._parts.work.withdraw()

@@ -76,6 +76,7 @@ class HostedApps:
         self.store = store
         self.serving: list[Workers] = []  # those of the current apps that have started
         self.main: Workers | None = None  # the unnamed app's, which has the host's ecosystems; first in `serving`
+        self.knows_states = asyncio.Event()  # set once the shared state has synced
         self._mesh = mesh
         self._archives = archives
         self._pools = pools
@@ -131,16 +132,21 @@ class HostedApps:
         """Return the state of each current app."""
         found = []
         for code, holder in self._holders.items():
-            problem = holder.problem
-            if holder.workers is not None:
-                pool = holder.workers.pool
-                problem = hide_in_text("; ".join(filter(None, [pool.trouble, *pool.unbuilt.errors().values()])))
-            found.append(Hosted(holder.release.name, code, holder.workers is not None, problem))
+            if holder.workers is None:
+                found.append(Hosted(holder.release.name, code, frozenset(), holder.problem))
+                continue
+            pool = holder.workers.pool
+            errors = pool.unbuilt.errors()
+            trouble = [f"no worker is running; the last one {pool.trouble}"] if pool.trouble else []
+            working = frozenset[str]() if trouble else pool.programs().difference(errors)
+            found.append(
+                Hosted(holder.release.name, code, working, hide_in_text("; ".join([*trouble, *errors.values()])))
+            )
         return found
 
-    def problems(self) -> list[str]:
-        """Return why current apps do not run."""
-        return [holder.problem for holder in self._holders.values() if holder.problem]
+    def with_tool(self, name: str) -> Workers | None:
+        """Return the first of the current apps that has a tool."""
+        return next((one for one in self.serving if name in one.pool.tools()), None)
 
     @property
     def digests(self) -> set[str]:
@@ -169,7 +175,8 @@ class HostedApps:
                     holder.problem = ""
                     holder.attempted.set()
                     self._changed()
-                    await self._warm_up(holder.release, workers.pool)
+                    if not holder.release.skip_build:
+                        await self._warm_up(workers.pool)
                     await asyncio.Future()
             except MeshError as error:
                 holder.workers = None
@@ -181,11 +188,10 @@ class HostedApps:
             await asyncio.sleep(delay_s)
             delay_s = backoff_delay(delay_s, MAX_RETRY_S)
 
-    async def _warm_up(self, release: Release, pool: WorkerPool) -> None:
+    async def _warm_up(self, pool: WorkerPool) -> None:
         """Build the programs before their first call, so that the pool reports those that cannot serve."""
+        await self.knows_states.wait()
         state = self._mesh.state
-        if release.skip_build or not state.freshness.is_synced:
-            return
         for program in build_check.plain_programs(pool):
             await build_check.build_error(pool, program, promotion_of(state, None, program).state)
 

@@ -6,6 +6,8 @@ import asyncio
 from collections.abc import Iterable, Mapping
 from typing import Any
 
+from msgspec.structs import replace
+
 from consensus.machines.releases import Code
 from meshnode.errors import AppError, Closed, MeshError
 from meshnode.evaluation.promoted_state import Promotion, decoded_state, promotion_of
@@ -46,11 +48,12 @@ class ReleaseBuilds:
         states = {program: promotion_of(state, release, program) for program in workers.pool.programs()}
         versions = {program: one.version for program, one in states.items() if one.version}
         states |= {given.program: Promotion(state=decoded_state(given)) for given in message.states}
+        built = described(release, workers)
         if not release.skip_build:
-            await self._check(workers, states)
+            built = replace(built, steps=await self._check(workers, states))
         if workers.installed is None or release.packages:
-            return Built(described(release, workers), versions, [])
-        return Built(described(release, workers), versions, list(workers.installed.warnings))
+            return Built(built, versions, [])
+        return Built(built, versions, list(workers.installed.warnings))
 
     def let_go(self, codes: Iterable[Code]) -> None:
         """Stop holding workers. They stay if their release has started."""
@@ -89,10 +92,11 @@ class ReleaseBuilds:
             raise AppError(str(error)) from None  # so that the sender does not take it for a lost connection
         raise error
 
-    async def _check(self, workers: Workers, states: Mapping[str, Promotion]) -> None:
+    async def _check(self, workers: Workers, states: Mapping[str, Promotion]) -> dict[str, str]:
         pool = workers.pool
-        await build_check.check_builds(pool, {one: states[one] for one in build_check.plain_programs(pool)})
+        steps = await build_check.check_builds(pool, {one: states[one] for one in build_check.plain_programs(pool)})
         if roles := build_check.role_programs(pool, self._mesh.me):
             assert workers.host is not None, "a release runs in processes"
             async with WorkerPool(App(), threads=1, host=workers.host.copy()) as temporary:  # as roles have their own
                 await build_check.check_builds(temporary, {one: states.get(one, Promotion()) for one in roles})
+        return steps

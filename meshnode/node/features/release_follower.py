@@ -92,6 +92,7 @@ class ReleaseFollower:
             await self._mesh.state.reach(message.after)
         if self._builds is not None:
             self._builds.let_go(message.built)
+            self._changed.set()  # to delete the files of earlier pushes that failed
         return list(self._offered())
 
     def _assign(self) -> None:
@@ -99,6 +100,7 @@ class ReleaseFollower:
         if (hosted := self._hosted) is not None:
             self._unknown = [one for one in self._unknown if hosted.loaded(one) is None or self._adoption(one)]
             hosted.assign([*self._own_releases(), *self._unknown])
+            hosted.knows_states.set()
 
     def _own_releases(self) -> list[Release]:
         me = self._mesh.me

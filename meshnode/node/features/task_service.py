@@ -14,7 +14,6 @@ from weakref import WeakSet
 
 from msgspec.structs import replace
 
-from consensus.machines.releases import Release
 from meshnode.core.host.setup_advice import start_with
 from meshnode.core.logs import get_logger, is_new_warning
 from meshnode.core.text.redaction import hide_in_text
@@ -48,7 +47,8 @@ from meshnode.state.notify_workers import VariablePusher
 from meshnode.usage import Tally, Use
 from meshnode.workers.deploy.app_store import open_app_store
 from meshnode.workers.deploy.archives import Archives
-from meshnode.workers.deploy.messages import OWN_APP
+from meshnode.workers.deploy.messages import OWN_APP, ListUnbuilt
+from meshnode.workers.deploy.pinning import release_of_task
 from meshnode.workers.deploy.reload import Reload, Reloaded
 from meshnode.workers.pool import Limits, ThreadPool, WorkerPool
 from meshnode.workers.process_host import ProcessHost
@@ -115,6 +115,7 @@ class TaskService:
         self._own: asyncio.Task[WorkerPool] | None = None  # fallback thread pool
         self._pushing_beside: VariablePusher | None = None
         mesh.serve(Reload, self.reload)
+        mesh.serve(ListUnbuilt, lambda _message, _caller: list(self.statistics().get("unbuilt", ())))
         mesh.serve(HasDelayedTasks, self._has_delayed_tasks)
         self._offers = config.role == "node" and app is not None and config.workers > 0
         self.workers = config.workers  # the target count
@@ -130,7 +131,9 @@ class TaskService:
 
     def _programs_by_pool(self) -> list[frozenset[str]]:
         own = [self._offered] if self._offers else []
-        return own + [one.pool.programs() for one in self._hosted.serving] if self._hosted else own
+        if self._hosted is None:
+            return own
+        return [*own, *(one.pool.programs() for one in self._hosted.serving)]
 
     async def start(
         self,
@@ -296,12 +299,15 @@ class TaskService:
 
     async def _workers_for(self, message: RunTask, caller: Caller) -> AbstractAsyncContextManager[Workers] | None:
         """Return the workers for a task, or None if `_app` serves it. Raises UnknownMethod."""
-        code, hosted = message.code, self._hosted
+        code = message.code
+        hosted = self._hosted
         if self._config.role == "client":
             return None
         if code is not None and code.is_shipped:
             return self._run_workers.use(code, message.run_id, caller.peer)
-        release = await self._release_for(message)
+        if hosted is not None:
+            await self.mesh.state.freshness.wait()
+        release = await release_of_task(self.mesh.state, message)
         if hosted is None:
             is_scripts = self._script_app is not None and caller.peer == self.mesh.me.node_id
             if release is not None and release is not OWN_APP and not is_scripts:
@@ -312,20 +318,6 @@ class TaskService:
         if self._app is not None and message.program in self._app.offered:
             return None
         return hosted.use_current(message.program) if code is None else hosted.use_unreleased(code)
-
-    async def _release_for(self, message: RunTask) -> Release | None:
-        """Return the release that a task names, or else that of its program unless its run started without one."""
-        state, code = self.mesh.state, message.code
-        releases = state.machine.releases
-        if self._hosted is not None:
-            await state.freshness.wait()
-        if code is None:
-            release = releases.of_program(message.program)
-            return OWN_APP if release and message.is_unreleased and not release.is_adopted else release
-        if code.release and releases.get(code.release) is None:  # its caller may be ahead
-            await state.barrier("linearizable")
-        release = releases.get(code.release)
-        return release if release is not None and release.code.files in code.deployed else None
 
     async def _run_own_app(self, pool: WorkerPool, message: RunTask, caller: Caller) -> TaskReply:
         for pushing in (self._pushing, self._pushing_beside):
@@ -434,15 +426,13 @@ class TaskService:
 
     async def call_tool(self, name: str, args: Mapping[str, Any], *, timeout_s: float = 30.0, after: int = 0) -> Any:
         """Call a local tool in a worker, which sees the writes up to `after`. See `WorkerPool.call_tool` for errors."""
-        hosted = {
-            tool: one for one in reversed(self._hosted.serving if self._hosted else []) for tool in one.pool.tools()
-        }
         live = self._app.tools if self._app is not None else {}
         tools = self._pool.tools() if self._pool is not None and not self._runs_own else frozenset(live)
-        if name in hosted and name not in tools:
-            return await self._call_tool_in(hosted[name].pool, hosted[name].pushing, name, args, timeout_s, after)
+        if self._hosted is not None and name not in tools:
+            if (workers := self._hosted.with_tool(name)) is not None:
+                return await self._call_tool_in(workers, name, args, timeout_s, after)
+            tools = tools.union(*(one.pool.tools() for one in self._hosted.serving))
         if self._app is None or name not in tools:
-            tools = tools.union(hosted)
             known = ", ".join(sorted(tools)) if self._app or self._main else "none, it was started without --app"
             hint = did_you_mean(name, tools, end=" ")
             raise UnknownMethod(f"this node has no tool {name!r}; {hint}its tools: {known or 'none'}")
@@ -453,25 +443,20 @@ class TaskService:
         if not self._runs_own and await self.script_check.difference(TOOLS, is_for_call=True):
             pool = await self._fallback_pool()
             pushing = self._pushing_beside
-        return await self._call_tool_in(pool, pushing, name, args, timeout_s, after)
+        return await self._call_tool_in(Workers(pool, pushing), name, args, timeout_s, after)
 
     async def _call_tool_in(
-        self,
-        pool: WorkerPool,
-        pushing: VariablePusher | None,
-        name: str,
-        args: Mapping[str, Any],
-        timeout_s: float,
-        after: int,
+        self, workers: Workers, name: str, args: Mapping[str, Any], timeout_s: float, after: int
     ) -> Any:
-        if pushing is not None:
-            await pushing.prepare(after, is_required=False)
+        if workers.pushing is not None:
+            await workers.pushing.prepare(after, is_required=False)
         with within(self._spans, f"tool {name}"):
-            return await pool.call_tool(name, args, timeout_s=timeout_s)
+            return await workers.pool.call_tool(name, args, timeout_s=timeout_s)
 
     def decrypt_with(self, keys: KeyRing | None) -> None:
         """Set the keys that open the settings of shipped projects, and restored releases."""
-        self._run_workers.keys = self._archives.keys = keys
+        self._run_workers.keys = keys
+        self._archives.keys = keys
 
     def price_by(self, price: Callable[[Iterable[Use]], None]) -> None:
         """Set the callback that prices a task's model usage."""
@@ -490,20 +475,19 @@ class TaskService:
 
         trouble: why it accepts no work. problem: build errors of individual programs.
         """
-        problems = [] if self._hosted is None else self._hosted.problems()
-        hosted = [] if self._hosted is None else [one.pool for one in self._hosted.serving]
-        main = self._main_pool() or next(iter(hosted), None)
+        serving = [] if self._hosted is None else [one.pool for one in self._hosted.serving]
+        apps = [] if self._hosted is None else self._hosted.describe()
+        problems = [one.problem for one in apps if one.problem]
+        if self._pool is not None:
+            problems += map(hide_in_text, self._pool.unbuilt.errors().values())
+        problem = "; ".join(problems)
+        main = self._main_pool() or next(iter(serving), None)
         if main is None:
-            return {"status": "degraded", "problem": "; ".join(problems)} if problems else {}
+            return {"status": "degraded", "problem": problem} if problem else {}
         stats = main.statistics()
-        for other in (pool for pool in hosted if pool is not main):
-            stats["unbuilt"] |= other.unbuilt.errors()
-            if other.trouble:
-                problems.append(
-                    hide_in_text(f"the workers of {min(other.programs(), default='an app')} {other.trouble}")
-                )
-        stats["unbuilt"] = {name: hide_in_text(why) for name, why in stats["unbuilt"].items()}
-        problem = "; ".join([*problems, *stats["unbuilt"].values()])
+        stats["unbuilt"] = {
+            name: hide_in_text(why) for pool in (main, *serving) for name, why in pool.unbuilt.errors().items()
+        }
         status = "degraded" if main.trouble or problem or stats["given_up"] else "ok"
         return {"status": status, "trouble": main.trouble or None, "problem": problem or None, **stats}
 
@@ -566,7 +550,9 @@ class TaskService:
         if pool is not self._main_pool():
             return False
         is_released = self._main is not None and self._main.host is not None and self._main.host.folder is not None
-        return not (is_released and caller is not None and caller.accepts_apps and caller.app != pool.version)
+        if is_released and caller is not None and caller.accepts_apps:
+            return caller.app == pool.version  # otherwise it has not switched yet, or has switched already
+        return True
 
     async def _start_beside(self, host: ProcessHost) -> Workers:
         return await self._start_workers(App(), host)

@@ -24,6 +24,7 @@ from meshnode.core.run_warnings import RunWarnings
 from meshnode.gateway.http.request_body import decode_body, read_body
 from meshnode.mesh import Mesh
 from meshnode.optimization.promotion import checked_promotion
+from meshnode.server.cancellation import Cancellable
 from meshnode.server.responses import json_response
 from meshnode.server.routes import node_of
 from meshnode.server.routes.programs import MAX_BODY_BYTES as MAX_STATES_BYTES
@@ -156,8 +157,8 @@ async def _report(mesh: Mesh, action: str, name: str, outcome: sender.Outcome) -
 
 ROUTES = [
     Route("/app", list_apps),
-    Route("/app/push", push_app, methods=["POST"]),
-    Route("/app/rollback", roll_back_app, methods=["POST"]),
+    Route("/app/push", Cancellable(push_app), methods=["POST"]),
+    Route("/app/rollback", Cancellable(roll_back_app), methods=["POST"]),
     Route("/app/remove", remove_app, methods=["POST"]),
     Route("/reload", reload_app, methods=["POST"]),
 ]

@@ -46,7 +46,7 @@ class _Pushes(msgspec.Struct):
 def read_releases(root: Path) -> list[Release]:
     """Return the current app, and the previous one as a release that has ended. Raises ConfigError or OSError."""
     state = _read(root / "state.json", _State)
-    if state.current is None:
+    if state.current is None or not (root / state.current.folder).is_dir():
         return []
     pushes = _read(root / "pushes.json", _Pushes).pushes
     push = next((one for one in reversed(pushes) if one.digest == state.current.digest), _Push())

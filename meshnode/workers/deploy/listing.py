@@ -7,7 +7,7 @@ from typing import Any
 
 from consensus.machines.releases import Release, Releases
 from meshnode.core.fan_out import request_all
-from meshnode.evaluation.promoted_state import await_acknowledged
+from meshnode.evaluation.promoted_state import await_known
 from meshnode.mesh import Mesh
 from meshnode.workers.deploy.messages import Hosted, ListHosted
 from meshnode.workers.deploy.pinning import STATUS_TIMEOUT_S
@@ -15,7 +15,7 @@ from meshnode.workers.deploy.pinning import STATUS_TIMEOUT_S
 
 async def list_releases(mesh: Mesh) -> list[dict[str, Any]]:
     """Return the retained releases, newest first. Raises NoLeader if the shared state is unknown."""
-    await await_acknowledged(mesh)
+    await await_known(mesh)
     await mesh.state.freshness.require_known()
     names = {one.node_id: one.name for one in mesh.members() if one.accepts_apps and one.state == "alive"}
     replies = (await request_all(mesh, names, ListHosted(), timeout_s=STATUS_TIMEOUT_S)).replies
@@ -45,6 +45,6 @@ def _describe(releases: Releases, release: Release, hosted: Mapping[str, Sequenc
         "programs": programs,
         "to": release.hosts,
         "tags": release.tags,
-        "hosts": [host for host, one in apps.items() if one.is_running],
+        "hosts": [host for host, one in apps.items() if one.working.intersection(release.programs)],
         "problems": {host: one.problem for host, one in apps.items() if one.problem},
     }

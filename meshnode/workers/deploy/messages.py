@@ -56,11 +56,11 @@ class Settle(Request[list[str]], array_like=True, frozen=True):
 
 
 class Hosted(msgspec.Struct, array_like=True, frozen=True):
-    """An app that a host should run. problem: why it does not, or which programs fail."""
+    """An app that a host should run. working: the programs that it can run. problem: why it cannot run the others."""
 
     name: str
     code: Code
-    is_running: bool
+    working: frozenset[str]
     problem: str
 
 
@@ -70,3 +70,11 @@ class ListHosted(Request[list[Hosted]], array_like=True, frozen=True):
     command: ClassVar[str] = "mesh.app.hosted"
     channel: ClassVar[ChannelName] = "coordination"
     reply: ClassVar[Any] = list[Hosted]
+
+
+class ListUnbuilt(Request[list[str]], array_like=True, frozen=True):
+    """Request for the programs that a node offers, but has failed to build."""
+
+    command: ClassVar[str] = "mesh.app.unbuilt"
+    channel: ClassVar[ChannelName] = "coordination"
+    reply: ClassVar[Any] = list[str]

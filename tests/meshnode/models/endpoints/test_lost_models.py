@@ -54,7 +54,7 @@ async def test_the_model_is_unknown_once_its_host_retires_or_returns_without_it(
     await until(first.models.offers)
     host, names = nodes.running.pop("host"), first.models.peer_offers.names
     if retires:
-        await host.leave()
+        await host.leave(force=True)
     await host.stop()
     await until(lambda: "host" not in names.values())
     if not retires:

@@ -29,15 +29,24 @@ async def test_only_an_idle_pool_makes_room(pools, monkeypatch):
     async with pools.use("a", start) as first, pools.use("a", start) as again:
         assert again is first
         with pytest.raises(Overloaded):
-            pools._start("b", start)
+            await pools.use("b", start).__aenter__()
     async with pools.use("b", start) as second:
-        assert pools.pools == [second.pool]
+        assert pools.workers == [second]
     monkeypatch.setattr(code_pools, "IDLE_S", 0)
-    await until(lambda: not pools.pools)
+    await until(lambda: not pools.workers)
 
 
-async def test_slow_start_continues_after_its_task_is_refused_and_its_failure_is_shared(pools, monkeypatch):
-    monkeypatch.setattr(code_pools, "START_WAIT_S", 0.01)
+async def test_a_held_pool_neither_stops_nor_takes_room(pools, monkeypatch):
+    monkeypatch.setattr(code_pools, "MAX_POOLS", 1)
+    monkeypatch.setattr(code_pools, "IDLE_S", 0)
+    async with pools.hold("a", start) as held:
+        async with pools.use("b", start):
+            pass
+        await until(lambda: pools.workers == [held])
+    await until(lambda: not pools.workers)
+
+
+async def test_slow_start_continues_after_its_task_is_refused_and_its_failure_is_shared(pools):
     gate, starts = asyncio.Event(), []
 
     async def install(stack):
@@ -46,7 +55,7 @@ async def test_slow_start_continues_after_its_task_is_refused_and_its_failure_is
         raise AppError("no such package")
 
     async def use():
-        async with pools.use("a", install):
+        async with pools.use("a", install, wait_s=0.01):
             pass
 
     with pytest.raises(Overloaded):

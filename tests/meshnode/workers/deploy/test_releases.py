@@ -40,6 +40,19 @@ class Program:
     def __call__(self, inputs):
         return {{"answer": [{key!r}, self.word]}}
 """
+STEPS = """
+import dspy, meshnode
+app = meshnode.App()
+
+@app.program("qa")
+class Program(dspy.Module):
+    def __init__(self):
+        self.classify = dspy.Predict("line -> answer")
+        {more}
+
+    def forward(self, line):
+        return self.classify(line=line)
+"""
 
 
 @pytest.fixture(autouse=True)
@@ -83,7 +96,7 @@ async def test_code_and_state_go_forward_and_back_together(lab):
     assert (response.prediction["answer"], response.release, response.version) == (["one", "promoted later"], 1, 1)
     await roll_back(a)
     await a.programs.promote("qa", {"two": "worse"})
-    assert (await a.programs.promote("qa", 2)).source == "version 2"
+    assert (await a.programs.promote("qa", 2)).source == "file"
     assert await answer(a) == ["two", "pushed"]
     await sender.remove(a.mesh, "")
     assert (a.mesh.me.programs, a.programs.names()) == (set(), [])
@@ -108,7 +121,7 @@ async def test_a_program_that_cannot_serve_degrades_health_until_its_state_is_fi
 async def test_apps_run_side_by_side_and_do_not_harm_each_other(lab):
     a = await lab.start("a")
     await push(a, source("one"), {"one": "kept"})
-    other = {"pyproject.toml": "", "src/books/main.py": source("other", "rank")}
+    other = {"src/books/main.py": source("other", "rank")}
     for files, options, reason in [
         (source("other", "rank"), {}, "would remove the promoted 'qa'"),
         (source("one"), {"name": "books"}, "'qa' belongs to the unnamed app"),
@@ -184,6 +197,46 @@ async def test_hosts_converge_on_the_releases_that_are_meant_for_them(lab, tmp_p
 
 
 @pytest.mark.slow
+async def test_a_host_on_which_a_program_fails_does_not_let_its_last_working_host_retire(lab):
+    await lab.start("server", accepts=False)
+    b = await lab.start("b", voter="never")
+    await push(b, source("one", building="if '/c/' in __file__: raise OSError('no database')"))
+    c = await lab.start("c", voter="never")
+    await until(lambda: "no database" in (c.health()["workers"].get("problem") or ""), "c to build it")
+    await until(lambda: [one.name for one in b.members() if one.programs] == ["b", "c"])
+    (release,) = await list_releases(b.mesh)
+    assert (release["hosts"], list(release["problems"])) == (["b"], ["c"])
+    with pytest.raises(Unreachable, match="b is the last host of the program 'qa'"):
+        await b.retire()
+
+
+@pytest.mark.slow
+async def test_demos_stay_with_the_predictors_that_they_were_chosen_for(lab):
+    a = await lab.start("a")
+    first = {"demos": [{"classify": {"line": "taxi", "answer": "travel"}}]}
+    await push(a, STEPS.format(more=""), first)
+    two_steps = STEPS.format(more="self.check = dspy.Predict('answer -> verdict')")
+    with pytest.raises(InvalidInput, match=r"predictors or fields of 'qa' have changed.*--state qa=FILE"):
+        await push(a, two_steps)
+    with pytest.raises(AppError, match="no demo of 'qa' has the fields of a predictor"):
+        await push(a, two_steps, {"demos": [{"text": "taxi", "category": "travel"}]})
+    await push(a, two_steps, {"demos": [first["demos"][0] | {"check": {"answer": "travel", "verdict": "ok"}}]})
+    with pytest.raises(InvalidInput, match="predictors of release 1; to take the code back too"):
+        await a.programs.rollback("qa")
+
+
+async def test_a_canceled_push_changes_nothing(lab):
+    a = await lab.start("a")
+    waiting = f"open({str(lab.folder / 'building')!r}, 'w')\n        while not os.path.exists({str(lab.gate)!r}): pass"
+    pushing = asyncio.create_task(push(a, source("one", building=waiting)))
+    await until((lab.folder / "building").exists)
+    pushing.cancel()
+    await asyncio.wait([pushing])
+    lab.gate.touch()
+    assert (await push(a, source("two"))).started == [1]
+
+
+@pytest.mark.slow
 async def test_a_host_keeps_its_app_when_the_mesh_loses_its_state(lab):
     await push(await lab.start("a"), source("one"))
     await lab.nodes.crash("a")
@@ -214,6 +267,17 @@ async def test_a_backup_restores_releases_with_their_package_versions_and_hides_
     b = await lab.start("b", data_dir=tmp_path / "new")
     await until(lambda: b.mesh.me.programs, "the release")
     assert await answer(b) == ["one", "state", "2"]
+
+    await push(b, source("two"), {"two": "since the backup"})
+    await lab.nodes.crash("b")
+    restore_backup(
+        io.BytesIO(backup), verify_backup(io.BytesIO(backup)), tmp_path / "new", f"sqlite:///{tmp_path}/b.db"
+    )
+    b = await lab.start("b", data_dir=tmp_path / "new")
+    assert await answer(b) == ["one", "state", "2"]
+    assert (await b.programs.promote("qa", {"one": "other"})).version == 3
+    await roll_back(b, number=2)
+    assert await answer(b) == ["two", "since the backup"]
 
 
 @pytest.mark.parametrize(("tags", "reason"), [({}, None), ({"gpu": "yes"}, "large.*weights")])
