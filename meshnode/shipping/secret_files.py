@@ -88,7 +88,7 @@ def _is_key(match: re.Match[bytes]) -> bool:
 
 def _is_single_credential(content: bytes) -> bool:
     """Whether the content is nothing but an API key, or a URL with a password."""
-    if len(content) > MAX_SECRET_BYTES:
+    if len(content) > MAX_SECRET_BYTES or len(content.split(maxsplit=1)) > 1:
         return False
     text = content.decode(errors="replace").strip()
     return Redaction().text(text) == HIDDEN or bool(re.fullmatch(r"[\w+]+://\S+", text) and url_secrets(text))

@@ -10,14 +10,11 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
 
-from meshnode.core.host.atomic_files import sync_file
 from meshnode.shipping.bundle import File
 from meshnode.shipping.collect_files import CHUNK_BYTES
 
 
-def write_verified(
-    path: Path, entry: File, read: Callable[[int], bytes], *, mode: int = 0o600, is_durable: bool = False
-) -> bool:
+def write_verified(path: Path, entry: File, read: Callable[[int], bytes], *, mode: int = 0o600) -> bool:
     """Create a file from the next bytes of a stream, and return whether they match the entry. Raises OSError.
 
     read: returns up to that many bytes, and none at the end. mode: that of a file which is not executable.
@@ -28,9 +25,6 @@ def write_verified(
         while remaining and (chunk := read(min(remaining, CHUNK_BYTES))):
             digest.update(chunk)
             remaining -= file.write(chunk)
-        if is_durable:
-            file.flush()
-            sync_file(file.fileno())
     return not remaining and digest.digest() == entry.digest
 
 

@@ -471,9 +471,8 @@ class BlockingMesh:
         app = self._node.app
         if app is None or program in self._warned_of_version:
             return
-        if theirs := versions_of(
-            self._run(call_now(lambda: view_of_release(self._node._app_mesh, program).members())), program
-        ):
+        members = self._run(call_now(lambda: view_of_release(self._node._app_mesh, program).members()))
+        if theirs := versions_of(members, program):
             self._warned_of_version.add(program)
             warn_of_version_mismatch(app, program, theirs)
 

@@ -33,7 +33,7 @@ class ReleaseBuilds:
     @property
     def digests(self) -> set[str]:
         """The files of the builds."""
-        return {code.files for code in self._held}
+        return {code.files for code, task in self._held.items() if not task.done()}
 
     async def build(self, message: BuildRelease, _: Caller) -> Built | None:
         """Serve `BuildRelease`."""

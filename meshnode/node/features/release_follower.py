@@ -22,7 +22,8 @@ from meshnode.workers.deploy.messages import BuildRelease, ListHosted, Settle
 log = get_logger("meshnode.deploy")
 
 RETRY_S = 0.25
-MAX_RETRY_S = 5.0
+MAX_ADOPTION_RETRY_S = 5.0
+MAX_RETRY_S = 60.0  # for files that no node has
 SYNC_S = 60.0
 
 
@@ -63,12 +64,14 @@ class ReleaseFollower:
         try:
             while True:
                 while not state.freshness.is_synced:
-                    with suppress(MeshError):
+                    try:
                         await state.synced(SYNC_S)
-                    await asyncio.sleep(0 if state.freshness.is_synced else RETRY_S)
+                    except MeshError:
+                        await asyncio.sleep(RETRY_S)
                 self._changed.clear()
                 is_done = await self._converge()
-                delay_s = RETRY_S if is_done else backoff_delay(delay_s, MAX_RETRY_S)
+                longest_s = MAX_ADOPTION_RETRY_S if self._unknown else MAX_RETRY_S
+                delay_s = RETRY_S if is_done else backoff_delay(delay_s, longest_s)
                 with suppress(TimeoutError):
                     async with asyncio.timeout(None if is_done else delay_s):
                         await self._changed.wait()

@@ -114,9 +114,9 @@ class AppStore:
             for one in files:
                 path = partial / one.path
                 path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-                write_verified(path, one, io.BytesIO(one.data or b"").read, is_durable=True)
-            for inner, _, _ in os.walk(partial):
-                sync_folder(Path(inner))
+                write_verified(path, one, io.BytesIO(one.data or b"").read)
+            for path in (*partial.rglob("*"), partial):  # after all writes, which is much faster than after each
+                sync_folder(path)
             partial.rename(folder)
             sync_folder(folder.parent)
         except OSError as error:
