@@ -27,6 +27,7 @@ SAMPLES = {
     "flags": "--tag gpu=yes",
     "request.inviter": "example.com:7700",
     "each": "gpu=yes",
+    "tags": " --tag gpu=yes",
     "vendor": "openai",
     "port + 10": "7710",
     "host": "example.com",
