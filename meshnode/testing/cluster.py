@@ -101,7 +101,7 @@ class Cluster:
             self._stack.callback(self._hosts.close)
             self._start(self.names[0])
             # A node that accepts pushes starts even if its app does not load.
-            if self._settings["app"] and not self.get(self.names[0], "/members?releases")[0]["app"]:
+            if self._settings["app"] and self.get(self.names[0], "/health")["components"]["workers"].get("problem"):
                 raise MeshError(f"the app {self._settings['app']} does not load from {self._folder}; see the log")
             self._start(*self.names[1:])
             self._wait(self._has_formed, "the nodes have not formed a mesh", TIMEOUT_S)

@@ -99,7 +99,8 @@ def test_an_incomplete_backup_fails_and_replaces_no_file(machines):
 @pytest.mark.slow
 def test_a_run_stays_in_the_file_until_its_own_host_has_deleted_it(machines):
     server, box, stranger = machines
-    box.environment["MESHNODE_RUNS"] = f"sqlite:///{box.home}/runs.db"
+    for machine in (server, box):  # the store that tests share may have runs without a mesh, which a backup includes
+        machine.environment["MESHNODE_RUNS"] = f"sqlite:///{machine.home}/runs.db"
     server(f"up {server.flags}")
     box(f"join {server.json('invite')['token']} --voter never {box.flags}")
     with closing(open_runs(box.environment["MESHNODE_RUNS"])) as store:

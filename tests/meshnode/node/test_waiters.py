@@ -53,7 +53,7 @@ WITHOUT_LEADER = {
 ENDINGS = {
     "stop": lambda node: node.stop(),
     "drain": lambda node: node.drain(),
-    "leave": lambda node: node.leave(),
+    "leave": lambda node: node.leave(force=True),
     "fail": lambda node: node.fail(meshnode.MeshError("the disk is gone")) or asyncio.sleep(0),
 }
 

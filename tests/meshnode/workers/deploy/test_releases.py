@@ -8,6 +8,7 @@ import pytest
 from meshnode import Config, Node
 from meshnode.backup.records import AppArchive
 from meshnode.backup.restore import restore_backup, verify_backup
+from meshnode.core.host.node_registry import registered
 from meshnode.core.serialization import pack, unpack
 from meshnode.errors import AppError, InvalidInput, MeshError, Unreachable
 from meshnode.evaluation.scheduler.messages import RunTask
@@ -18,6 +19,7 @@ from meshnode.shipping.bundle import file_of
 from meshnode.workers.deploy import sender
 from meshnode.workers.deploy.listing import list_releases
 from tests.meshnode.backup import backups
+from tests.meshnode.cli.command import CommandLine
 from tests.meshnode.jobs.conftest import lab as lab
 from tests.meshnode.shipping.wheels import local_index, write_wheel
 from tests.support.waiting import until
@@ -304,3 +306,27 @@ async def test_the_last_host_of_a_model_retires_only_by_force(lab):
     assert b.serving
     await b.retire(force=True)
     assert not b.serving
+
+
+async def test_a_host_retires_if_a_vendors_wildcard_elsewhere_serves_its_model(lab, monkeypatch):
+    monkeypatch.setenv("OPENAI_API_KEY", "made-up-key")
+    monkeypatch.setenv("OPENAI_BASE_URL", "http://127.0.0.1:9/v1")
+    await lab.start("server", accepts=False, providers=["openai"])
+    b = await lab.start("b", accepts=False, voter="never", models={"gpt-4o-mini": {"base": "http://127.0.0.1:9/v1"}})
+    await until(lambda: len(b.models.offers()) == 2, "the server's offer")
+    await b.retire()
+    assert not b.serving
+
+
+async def test_the_command_releases_the_state_of_a_run(lab, tmp_path, monkeypatch):
+    runs = f"sqlite:///{tmp_path}/a.db"
+    monkeypatch.setenv("MESHNODE_RUNS", runs)
+    monkeypatch.setenv("MESHNODE_RUNTIME_DIR", str(tmp_path / "run"))
+    a = await lab.start("a", http=True)
+    await push(a, source("one"))
+    run = (await a.evaluate("qa", [{"answer": "x"}], state={"one": "evaluated", "two": "evaluated"})).run
+    (tmp_path / "project/app.py").write_text(source("two"))
+    with registered(a.ready, a.token):
+        pushed = await CommandLine(tmp_path).run("app", "push", "project", "--state", f"qa={run}", MESHNODE_RUNS=runs)
+    assert f"release 2 runs on a: qa (version 1, run {run})" in pushed.err
+    assert await answer(a) == ["two", "evaluated"]
