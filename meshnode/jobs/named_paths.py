@@ -10,6 +10,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from itertools import pairwise
 from pathlib import Path
 
+from meshnode.core.text.counts import abbreviated
 from meshnode.errors import InvalidInput
 from meshnode.shipping.collect_files import IGNORE_FILE, is_ignored_by_default, listed_exclusions
 from meshnode.shipping.dotenv_files import is_dotenv
@@ -93,7 +94,8 @@ class NamedPaths:
                 )
             if missing := [rule] if rule else [one for one in below if one not in project.withheld_files]:
                 warnings.append(
-                    f"{source} names {word}, but {abbreviated(missing, 3)} {'are' if missing[1:] else 'is'} not sent; "
+                    f"{source} names {word}, but {abbreviated(dict.fromkeys(missing), 3)} "
+                    f"{'are' if missing[1:] else 'is'} not sent; "
                     f"if the job reads that, add !{missing[0]} to {IGNORE_FILE}"
                 )
         warnings += (
@@ -102,10 +104,11 @@ class NamedPaths:
             for word in self._ambiguous[:3]
         )
         if others := self._ambiguous[3:]:
-            warnings.append(f"the job also gets its own {abbreviated(others, 20)} from {self._start}")
+            warnings.append(f"the job also gets its own {abbreviated(dict.fromkeys(others), 20)} from {self._start}")
         if self._absolute:
             warnings.append(
-                f"an absolute path is not sent, so the job's host must have {abbreviated(self._absolute, 3)}; "
+                "an absolute path is not sent, so the job's host must have "
+                f"{abbreviated(dict.fromkeys(self._absolute), 3)}; "
                 f"a relative path within the folder is sent, and {IN_PLACE}"
             )
         return warnings
@@ -120,12 +123,6 @@ class NamedPaths:
 def withheld_reason(path: str) -> str:
     """Return why a file is withheld and how to send it, as the end of a sentence."""
     return f"is withheld because it seems to hold a key or another secret; to send it, add !{path} to {IGNORE_FILE}"
-
-
-def abbreviated(names: Sequence[str], most: int) -> str:
-    """Join the first names, and count the others."""
-    names = list(dict.fromkeys(names))
-    return ", ".join(names[:most]) + (f" and {len(names) - most} more" if len(names) > most else "")
 
 
 def _matches(word: str, start: Path) -> Iterator[Path]:

@@ -18,6 +18,7 @@ import msgspec
 
 from meshnode.core.config.secrets import ConfiguredSecrets
 from meshnode.core.config.vendors import VENDORS
+from meshnode.core.text.counts import abbreviated
 from meshnode.core.text.redaction import (
     Redaction,
     looks_generated,
@@ -30,7 +31,7 @@ from meshnode.errors import InvalidInput, TooLarge
 from meshnode.evaluation.options import is_run_name
 from meshnode.jobs.exported_variables import left_behind, named_variables
 from meshnode.jobs.kept_files import KeptFiles
-from meshnode.jobs.named_paths import IN_PLACE, NamedPaths, abbreviated, possible_paths, withheld_reason, working_folder
+from meshnode.jobs.named_paths import IN_PLACE, NamedPaths, possible_paths, withheld_reason, working_folder
 from meshnode.jobs.parts import JobSpec, Restart, recognized_secrets
 from meshnode.jobs.score_file import parse_score
 from meshnode.jobs.sweeps import grid
@@ -352,7 +353,7 @@ def _left_behind(packed: Package) -> Iterator[str]:
     if names := left_behind([*request.env, *request.secrets, *packed.withheld], packages):
         yield (
             f"these variables stay behind, because the project's files do not name them: "
-            f"{abbreviated(names, MAX_NAMED)}; pass one with --env or --secret, or {IN_PLACE}"
+            f"{abbreviated(dict.fromkeys(names), MAX_NAMED)}; pass one with --env or --secret, or {IN_PLACE}"
         )
     is_sent = any(one.path.startswith(".git/") for one in request.project.files)
     if not is_sent and any(os.path.exists(above / ".git") for above in (packed.folder, *packed.folder.parents)):

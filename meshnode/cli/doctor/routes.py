@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from meshnode.cli.doctor.findings import DoctorCheck
+from meshnode.core.text.counts import abbreviated
 
 MAX_NAMES = 12  # per row
 
@@ -20,8 +21,7 @@ def check_routes(title: str, me: dict[str, Any], members: list[dict[str, Any]]) 
             route = f"through relay {', then '.join(relays)}" if relays else "directly"
             groups.setdefault(route, []).append(peer["name"])
     for route, peers in sorted(groups.items()):
-        more = f" and {len(peers) - MAX_NAMES} more" if len(peers) > MAX_NAMES else ""
-        yield DoctorCheck(f"{title}: peers reached {route}", True, ", ".join(peers[:MAX_NAMES]) + more)
+        yield DoctorCheck(f"{title}: peers reached {route}", True, abbreviated(peers, MAX_NAMES))
 
 
 def check_absent(member: dict[str, Any], members: list[dict[str, Any]]) -> DoctorCheck:

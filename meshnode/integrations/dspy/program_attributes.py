@@ -15,6 +15,7 @@ from typing import Any
 
 import dspy
 
+from meshnode.core.text.counts import abbreviated
 from meshnode.errors import InvalidInput
 from meshnode.integrations.dspy.codec import Classes, NotSerializable, decode, encode
 from meshnode.integrations.dspy.compact_predictor import CompactPredict
@@ -60,7 +61,7 @@ def changed_by_run(built: Any, module: Any) -> list[Any]:
 def names(changes: Iterable[Any]) -> str:
     """Format the names and new types of changed attributes for a message."""
     found = [f"`{name_of(path)}`" + ("" if now is GONE else f" ({type(now).__name__})") for path, _, now in changes]
-    return ", ".join(found[:3]) + (f" and {len(found) - 3} more" if len(found) > 3 else "")
+    return abbreviated(found, 3)
 
 
 def as_data(changes: Iterable[Any], classes: Classes) -> tuple[list[Any], list[str]]:

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from typing import Literal, TypeAlias
 
 from meshnode.core.logs import get_logger
+from meshnode.core.text.counts import abbreviated
 from meshnode.mesh import Member, MemberChange
 
 log = get_logger("meshnode.members")
@@ -75,6 +76,4 @@ class MembershipLog:
 def _listed(names: list[str]) -> str:
     if len(names) == 1:
         return names[0]
-    more = len(names) - NAMED
-    listed = ", ".join(names[:NAMED]) + (f" and {more} more" if more > 0 else "")
-    return f"{len(names)} nodes ({listed})"
+    return f"{len(names)} nodes ({abbreviated(names, NAMED)})"

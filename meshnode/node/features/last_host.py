@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+from collections.abc import Iterable
 
 from meshnode.core.config.vendors import may_be_offered
 from meshnode.core.fan_out import request_all
+from meshnode.core.text.counts import abbreviated
 from meshnode.errors import Unreachable
 from meshnode.mesh import Member, Mesh
 from meshnode.models.routing.advertisements import GetOffers
 from meshnode.workers.deploy.messages import ListUnbuilt
 from meshnode.workers.deploy.rules import hosts_of
 
-MAX_NAMED = 5
 TIMEOUT_S = 3.0
 
 
@@ -38,7 +38,9 @@ async def refuse_if_last_host(mesh: Mesh, models: Iterable[str]) -> None:
     offered = {offer.model for node in known if node.node_id in ids for offer in node.offers if offer.state != "gone"}
     lost += [f"the model {model!r}" for model in sorted(models) if not may_be_offered(model, offered)]
     if lost:
-        raise Unreachable(f"{me.name} is the last host of {_some(lost)}; start another host first, or add --force")
+        raise Unreachable(
+            f"{me.name} is the last host of {abbreviated(lost)}; start another host first, or add --force"
+        )
 
 
 def unserved_programs(mesh: Mesh) -> str:
@@ -47,10 +49,5 @@ def unserved_programs(mesh: Mesh) -> str:
     for release in mesh.state.machine.releases.current():
         offered = frozenset[str]().union(*(one.programs for one in hosts_of(release, mesh.members())))
         if missing := [repr(one) for one in release.programs if one not in offered]:
-            problems.append(f"no host runs {_some(missing)} of release {release.number}")
+            problems.append(f"no host runs {abbreviated(missing)} of release {release.number}")
     return f"{'; '.join(problems)}; see `meshnode app list`" if problems else ""
-
-
-def _some(names: Collection[str]) -> str:
-    more = f" and {len(names) - MAX_NAMED} more" if len(names) > MAX_NAMED else ""
-    return ", ".join([*names][:MAX_NAMED]) + more
