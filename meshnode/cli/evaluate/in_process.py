@@ -197,7 +197,8 @@ class InProcessProgramClient(ProgramClient):
 
         async def checked(node: Node) -> T:
             if node.app is not None and not self._placement:
-                hosts = [member for member in view_of_release(node.mesh, program).members() if member != node.mesh.me]
+                members = view_of_release(node.mesh, program).members()
+                hosts = [one for one in members if one.node_id != node.mesh.me.node_id]
                 warn_of_version_mismatch(node.app, program, versions_of(hosts, program))
             return await work(node)
 

@@ -51,6 +51,7 @@ class _Forward:
     example: bytes
     state: bytes
     run_id: str
+    is_unreleased: bool
     caller_context: TaskContext
     outcome: asyncio.Future[TaskReply]
     observer: TaskObserver | None  # of the mesh.Evaluate that makes the call
@@ -82,9 +83,10 @@ class ForwardScheduler:
         self._clock: asyncio.TimerHandle | None = None
         self._refreshed_at = -1.0
 
-    async def run(self, example: bytes, state: bytes, run_id: str = "") -> TaskReply:
+    async def run(self, example: bytes, state: bytes, run_id: str = "", *, is_unreleased: bool = False) -> TaskReply:
         """Run a call and return the first reply. run_id: the run that pays. Cancellation propagates to the node.
 
+        is_unreleased: see `RunTask`.
         Raises MeshTimeout if the call ran too long, or another MeshError if no node could run it.
         """
         loop = asyncio.get_running_loop()
@@ -96,7 +98,7 @@ class ForwardScheduler:
         await caller_context.ready()
         number = next(self._numbers)
         forward = self._forwards[number] = _Forward(
-            example, state, run_id, caller_context, loop.create_future(), observer_here()
+            example, state, run_id, is_unreleased, caller_context, loop.create_future(), observer_here()
         )
         if self._clock is None:
             self._clock = loop.call_later(self._limits.tick_s, self._tick)
@@ -144,6 +146,7 @@ class ForwardScheduler:
             attempt=send.attempt,
             options=TaskOptions(cache=_has_cache()) if is_observed else None,
             run_id=forward.run_id,
+            is_unreleased=forward.is_unreleased,
             **fields,
         )
 

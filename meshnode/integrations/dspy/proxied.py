@@ -19,6 +19,7 @@ import dspy
 import meshnode
 from meshnode.core.config.node import Config
 from meshnode.core.serialization import pack, unpack
+from meshnode.evaluation.promoted_state import KeptPromotion
 from meshnode.integrations.dspy import internals, lm_serialization, recording, state, worker
 from meshnode.integrations.dspy.codec import NotSerializable
 from meshnode.integrations.dspy.link import Link, ProgramBaseline
@@ -117,9 +118,11 @@ class _LoopLink(Link):
     def know(self, name: str, module: Any) -> None:
         self._built[name] = ProgramBaseline(digest(module), plain_attributes(module), Built(module))
 
-    async def _request(self, name: str, example: bytes, state_data: bytes) -> dict[str, Any] | None:
+    async def _request(
+        self, name: str, example: bytes, state_data: bytes, kept: KeptPromotion | None
+    ) -> dict[str, Any] | None:
         inputs = {CALL: unpack(example)[CALL], "name": name, "state": state_data}
-        return await super()._request(PROGRAM, pack(inputs), None)  # type: ignore[arg-type]  # the state is in the inputs
+        return await super()._request(PROGRAM, pack(inputs), None, kept)  # type: ignore[arg-type]  # the state is in the inputs
 
     def why(self) -> list[str]:
         return sorted(self._warnings)

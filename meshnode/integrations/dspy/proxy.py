@@ -14,6 +14,7 @@ import dspy
 
 from meshnode.core.logs import get_logger
 from meshnode.errors import InvalidInput
+from meshnode.evaluation.promoted_state import KeptPromotion
 from meshnode.evaluation.race_runner import slots_for
 from meshnode.evaluation.state_loading import state_as_json
 from meshnode.integrations.dspy.compact_predictor import LOCAL_CLASS, REMOTE_CLASS_FOR
@@ -30,19 +31,20 @@ _SLOTS = "_meshnode_slots"
 _LINK = "_meshnode_link"
 
 
-def remote(link: Link, name: str, program: Any = None) -> Any:
+def remote(link: Link, name: str, program: Any = None, kept: KeptPromotion | None = None) -> Any:
     """Return a proxy for the program `name`.
 
     program: a program of the same structure to copy, or a state in any format that `state_loading` reads.
+    kept: where that state comes from, if it is the promoted one.
 
     Raises AppError (unknown program, or not a dspy.Module) or InvalidInput (`program` has a different structure).
     """
     if isinstance(program, WithNearestDemos):
-        return WithNearestDemos(remote(link, name, program.program), program.index.retrieval)
+        return WithNearestDemos(remote(link, name, program.program, kept), program.index.retrieval)
     module = link.build(name)
     if program is not None and not isinstance(program, dspy.Module):
         if (retrieval := apply_state(module, state_as_json(program), link.known_models())) is not None:
-            return WithNearestDemos(remote(link, name, module), retrieval)
+            return WithNearestDemos(remote(link, name, module, kept), retrieval)
     elif program is not None:
         module = local(program)
         if not link.fits(name, module):
@@ -50,7 +52,7 @@ def remote(link: Link, name: str, program: Any = None) -> Any:
     if "forward" in module.__dict__:
         log.warning(f"{name} runs locally: its forward is an instance attribute")
         return module
-    module.__class__ = proxied(link, name, type(module))
+    module.__class__ = proxied(link, name, type(module), kept)
     return module
 
 
@@ -84,12 +86,12 @@ def slots_of(program: Any) -> int | None:
     return max((getattr(type(part), _SLOTS)() for part in submodules(program) if is_remote(part)), default=0) or None
 
 
-def proxied(link: Link, name: str, base: type) -> type:
+def proxied(link: Link, name: str, base: type, kept: KeptPromotion | None = None) -> type:
     """Create a subclass of `base` that delegates forward to the link."""
 
     @functools.wraps(base.forward)  # type: ignore[attr-defined]  # every program has one
     def forward(self: Any, *args: Any, **kwargs: Any) -> Any:
-        return link.call(name, self, base, args, kwargs)
+        return link.call(name, self, base, args, kwargs, kept)
 
     def deepcopy(self: Any, memo: dict[int, Any]) -> Any:
         result = object.__new__(type(self))
@@ -114,7 +116,7 @@ def proxied(link: Link, name: str, base: type) -> type:
         "__qualname__": base.__qualname__,
         "__doc__": base.__doc__,
         LOCAL_CLASS: base,
-        REMOTE_CLASS_FOR: staticmethod(lambda other: proxied(link, name, other)),
+        REMOTE_CLASS_FOR: staticmethod(lambda other: proxied(link, name, other, kept)),
         _NAME: name,
         _LINK: staticmethod(lambda: link),
         _SLOTS: staticmethod(lambda: slots_for(link.mesh, name, {})),
@@ -129,7 +131,7 @@ def proxied(link: Link, name: str, base: type) -> type:
 
         @functools.wraps(base.aforward)
         async def aforward(self: Any, *args: Any, **kwargs: Any) -> Any:
-            return await link.acall(name, self, base, args, kwargs)
+            return await link.acall(name, self, base, args, kwargs, kept)
 
         body["aforward"] = aforward
     result: type = type(dspy.Module)(base.__name__, (base,), body)

@@ -26,7 +26,7 @@ from meshnode.detached.blocking_api import BlockingDetachedRuns
 from meshnode.errors import AppError, ConfigError, InvalidInput, MeshTimeout, Unreachable
 from meshnode.evaluation.dataset import Examples
 from meshnode.evaluation.options import EvaluateOptions
-from meshnode.evaluation.promoted_state import starting_promotion
+from meshnode.evaluation.promoted_state import KeptPromotion
 from meshnode.evaluation.scheduler.code_view import view_of_release
 from meshnode.evaluation.scheduler.eligible_nodes import versions_of
 from meshnode.integrations.dspy_provider import bind_gateway_socket, named_run, offer
@@ -358,9 +358,11 @@ class BlockingMesh:
             ...     triage(ticket="My password is wrong").answer
             'accounts'
         """
+        kept = None
         if program is None:
-            program = self._run(starting_promotion(self._node.mesh, name)).state
-        made = self._dspy("proxy").remote(self._linked(), name, program)
+            kept = self._run(KeptPromotion.fetch(self._node.mesh, name))
+            program = kept.promotion.state
+        made = self._dspy("proxy").remote(self._linked(), name, program, kept)
         self._warn_of_version(name)
         return made
 

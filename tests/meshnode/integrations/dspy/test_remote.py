@@ -325,7 +325,7 @@ GARBAGE: dict[str, Any] = {
 def test_malformed_reply_falls_back_to_a_local_call(
     mesh: meshnode.BlockingMesh, monkeypatch: pytest.MonkeyPatch, what: str
 ) -> None:
-    async def garbage(self: Any, example: bytes, state: bytes, _run_id: str) -> TaskReply:
+    async def garbage(self: Any, example: bytes, state: bytes, _run_id: str, **_: Any) -> TaskReply:
         return TaskReply(pack({REPLY: GARBAGE[what]}))
 
     monkeypatch.setattr(ForwardScheduler, "run", garbage)
