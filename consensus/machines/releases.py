@@ -53,6 +53,7 @@ class Release(msgspec.Struct, frozen=True, omit_defaults=True):
     From its build: programs. version: see `Member.app`. timeouts_s: those that programs declare. steps: a digest
     of each DSPy program's predictors and their fields. packages, requirements: the versions to install, and the
     identity of the list from which they were resolved.
+    outdated: for each program, the last version that was promoted before its steps last changed.
     replaced: the releases that ended when it last started. ended_at: None while it is current.
     states: once it has ended, the number of each program's last version, unless that is 0.
     """
@@ -70,6 +71,7 @@ class Release(msgspec.Struct, frozen=True, omit_defaults=True):
     version: str = ""
     timeouts_s: dict[str, float] = {}
     steps: dict[str, str] = {}
+    outdated: dict[str, int] = {}
     requirements: str = ""
     packages: dict[str, str] = {}
     replaced: tuple[int, ...] = ()
@@ -80,10 +82,6 @@ class Release(msgspec.Struct, frozen=True, omit_defaults=True):
     def is_current(self) -> bool:
         """Whether it has not ended."""
         return self.ended_at is None
-
-    def has_other_steps(self, other: Release, program: str) -> bool:
-        """Return whether a program's predictors are known to differ between two releases."""
-        return len({self.steps.get(program), other.steps.get(program)} - {None}) == 2
 
     def is_for(self, host: str, tags: Mapping[str, str]) -> bool:
         """Return whether a host with this name and these tags should run it."""

@@ -115,13 +115,6 @@ class ProcessHost:
         """Return a host for another pool of the same app."""
         return ProcessHost(self._location, self._environment, folder=self.folder, interpreter=self.interpreter)
 
-    def follow(self, other: ProcessHost) -> None:
-        """Start new workers as another host does."""
-        self.folder = other.folder
-        self.interpreter = other.interpreter
-        self._location = other._location
-        self._environment = other._environment
-
     def close(self) -> None:
         """Kill the remaining workers and close the socket."""
         for worker in list(self._workers.values()):

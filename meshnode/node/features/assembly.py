@@ -106,6 +106,7 @@ class Assembly:
             serve=self.dispatch.serve_user,
             spans=self.spans,
         )
+        work.start_roles = ecosystems.start_roles
         detached = DetachedRuns(self.mesh, self.engine, lambda: core.replication.status().voters, keys)
         models.direct.on_used_up = partial(pause_job, self.mesh, detached.kind_of)
         parts = NodeComponents(
@@ -197,8 +198,8 @@ class Assembly:
         self.stack.push_async_callback(parts.demos.close)
         parts.demos.resume()
 
-        def follow_version(version: str, is_replaced: bool) -> None:
+        def follow_version(version: str) -> None:
             parts.membership.set_app(version)
-            parts.ecosystems.follow_version(version, is_replaced=is_replaced)
+            parts.ecosystems.follow_version(version)
 
         parts.work.on_version(follow_version)  # before joining, so that the first exchange carries it

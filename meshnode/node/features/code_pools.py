@@ -14,10 +14,7 @@ from typing import TypeAlias
 
 from meshnode.core.cleanup import uninterrupted
 from meshnode.errors import Closed, Overloaded
-from meshnode.shipping.overlay import Environment
-from meshnode.state.notify_workers import VariablePusher
-from meshnode.workers.pool import WorkerPool
-from meshnode.workers.process_host import ProcessHost
+from meshnode.workers.started import Workers
 
 MAX_POOLS = 4  # besides those that are held
 IDLE_S = 60.0
@@ -25,22 +22,6 @@ YIELD_AFTER_S = 2.0  # the idle time after which a pool makes room for another
 START_WAIT_S = 30.0  # then a task is refused and retried, while the pool keeps starting
 FAILURE_KEPT_S = 5.0
 _SWEEP_S = 1.0
-
-
-@dataclass(eq=False)
-class Workers:
-    """A started pool, and the pusher of its variables. host: starts its processes. installed: a release's packages."""
-
-    pool: WorkerPool
-    pushing: VariablePusher | None = None
-    host: ProcessHost | None = None
-    installed: Environment | None = None
-
-    async def close(self) -> None:
-        """Stop the pool and the pusher."""
-        if self.pushing is not None:
-            self.pushing.stop()
-        await self.pool.close()
 
 
 #: Starts workers, and registers their cleanup on the stack.

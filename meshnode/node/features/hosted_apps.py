@@ -23,7 +23,7 @@ from meshnode.core.text.redaction import hide_in_text
 from meshnode.errors import AppError, MeshError, UnknownMethod
 from meshnode.evaluation.promoted_state import promotion_of
 from meshnode.mesh import Mesh
-from meshnode.node.features.code_pools import START_WAIT_S, CodePools, Workers
+from meshnode.node.features.code_pools import START_WAIT_S, CodePools
 from meshnode.node.features.run_workers import app_environment
 from meshnode.programs.tasks.run_code import OWN_FILES, RunCode
 from meshnode.shipping.disk_cache import run_to_completion
@@ -35,6 +35,7 @@ from meshnode.workers.deploy.archives import Archives
 from meshnode.workers.deploy.messages import DEFAULT_APP, OWN_APP, Hosted
 from meshnode.workers.pool import WorkerPool
 from meshnode.workers.process_host import Interpreter, ProcessHost
+from meshnode.workers.started import Workers
 
 log = get_logger("meshnode.deploy")
 
@@ -58,7 +59,8 @@ class _Holder:
 class HostedApps:
     """The apps of a host that accepts them. has_own: it runs the app in its settings while it has no unnamed release.
 
-    start(host): starts a pool. on_change(): called when `serving` has changed. environment: for all workers.
+    start(host, stack): starts workers, which the stack stops. on_change(): called when `serving` has changed.
+    environment: for all workers.
     """
 
     def __init__(
@@ -67,7 +69,7 @@ class HostedApps:
         store: AppStore,
         archives: Archives,
         pools: CodePools,
-        start: Callable[[ProcessHost], Awaitable[Workers]],
+        start: Callable[[ProcessHost, AsyncExitStack], Awaitable[Workers]],
         on_change: Callable[[], None],
         *,
         has_own: bool,
@@ -268,8 +270,7 @@ class HostedApps:
             host = ProcessHost(location, variables, folder=folder, interpreter=Interpreter(installed.python, path=[]))
         else:
             host = ProcessHost(location, self.environment, folder=await self._folder_of(code, source))
-        workers = await self._start_pool(host)
-        stack.push_async_callback(workers.close)
+        workers = await self._start_pool(host, stack)
         workers.installed = installed
         return workers
 

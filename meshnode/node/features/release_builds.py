@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from typing import Any
 
 from msgspec.structs import replace
@@ -12,13 +12,12 @@ from consensus.machines.releases import Code
 from meshnode.errors import AppError, Closed, MeshError
 from meshnode.evaluation.promoted_state import Promotion, decoded_state, promotion_of
 from meshnode.mesh import Caller, Mesh
-from meshnode.node.features.code_pools import Workers
 from meshnode.node.features.hosted_apps import HostedApps, described
-from meshnode.programs.app import App
+from meshnode.programs.roles import leaves
 from meshnode.workers.deploy import build_check
 from meshnode.workers.deploy.archives import Archives
 from meshnode.workers.deploy.messages import BUILD_S, BuildRelease, Built
-from meshnode.workers.pool import WorkerPool
+from meshnode.workers.started import Workers
 
 
 class ReleaseBuilds:
@@ -50,10 +49,10 @@ class ReleaseBuilds:
         states |= {given.program: Promotion(state=decoded_state(given)) for given in message.states}
         built = described(release, workers)
         if not release.skip_build:
-            built = replace(built, steps=await self._check(workers, states))
-        if workers.installed is None or release.packages:
-            return Built(built, versions, [])
-        return Built(built, versions, list(workers.installed.warnings))
+            built = replace(built, steps=await build_check.check_builds(workers, states))
+        warnings = [] if workers.installed is None or release.packages else list(workers.installed.warnings)
+        roles = {name: [role.program for _, role in leaves(group)] for name, group in workers.pool.ecosystems.items()}
+        return Built(built, versions, warnings, roles)
 
     def let_go(self, codes: Iterable[Code]) -> None:
         """Stop holding workers. They stay if their release has started."""
@@ -91,12 +90,3 @@ class ReleaseBuilds:
         if isinstance(error, MeshError) and not isinstance(error, Closed):
             raise AppError(str(error)) from None  # so that the sender does not take it for a lost connection
         raise error
-
-    async def _check(self, workers: Workers, states: Mapping[str, Promotion]) -> dict[str, str]:
-        pool = workers.pool
-        steps = await build_check.check_builds(pool, {one: states[one] for one in build_check.plain_programs(pool)})
-        if roles := build_check.role_programs(pool, self._mesh.me):
-            assert workers.host is not None, "a release runs in processes"
-            async with WorkerPool(App(), threads=1, host=workers.host.copy()) as temporary:  # as roles have their own
-                await build_check.check_builds(temporary, {one: states.get(one, Promotion()) for one in roles})
-        return steps

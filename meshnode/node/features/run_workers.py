@@ -21,12 +21,13 @@ from meshnode.jobs.replay.worker_gateway import WorkerGateway, WorkerGateways
 from meshnode.jobs.workspace import FOLDER_VARIABLE, host_variables, install_hooks, worker_variables
 from meshnode.mesh import Mesh
 from meshnode.models.worker_socket import WorkerSocket
-from meshnode.node.features.code_pools import CodePools, Workers
+from meshnode.node.features.code_pools import CodePools
 from meshnode.programs.tasks.run_code import RunCode
 from meshnode.shipping.active_environment import ActiveEnvironment
 from meshnode.shipping.project_cache import Environment, ProjectCache
 from meshnode.shipping.versions import Versions
 from meshnode.workers.process_host import Interpreter, ProcessHost
+from meshnode.workers.started import Workers
 
 if TYPE_CHECKING:
     from meshnode.cluster.security.keyring import KeyRing

@@ -7,10 +7,9 @@ import math
 import os
 import sys
 import time
-from collections.abc import Callable, Iterable, Mapping
-from contextlib import AbstractAsyncContextManager, suppress
+from collections.abc import Awaitable, Callable, Iterable, Mapping
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, nullcontext, suppress
 from typing import TYPE_CHECKING, Any
-from weakref import WeakSet
 
 from msgspec.structs import replace
 
@@ -28,7 +27,6 @@ from meshnode.mesh import Caller, Mesh, State
 from meshnode.models.limits.run_budget import note_budget
 from meshnode.models.service import Models
 from meshnode.models.worker_socket import SOCKET_VARIABLE
-from meshnode.node.features.code_pools import Workers
 from meshnode.node.features.hosted_apps import HostedApps
 from meshnode.node.features.job_client import is_in_job
 from meshnode.node.features.release_follower import ReleaseFollower
@@ -53,6 +51,7 @@ from meshnode.workers.deploy.reload import Reload, Reloaded
 from meshnode.workers.pool import Limits, ThreadPool, WorkerPool
 from meshnode.workers.process_host import ProcessHost
 from meshnode.workers.protocol import Task
+from meshnode.workers.started import Workers
 
 if TYPE_CHECKING:
     from meshnode.cluster.security.keyring import KeyRing
@@ -83,7 +82,8 @@ class TaskService:
         self._offer: Callable[[Iterable[str]], None] | None = None
         self._price: Callable[[Iterable[Use]], None] = lambda _: None
         self.transferred_at: Callable[[str], float] = lambda _: -math.inf  # see `Channel.transferred_at`
-        self._on_version: Callable[[str, bool], None] | None = None
+        self.start_roles: Callable[[Workers], Awaitable[None]] | None = None  # of a hosted app
+        self._on_version: Callable[[str], None] | None = None
         self._withdrawn = False
         self._version = ""  # the advertised app version
         # Thread workers see the current declarations; processes see those they loaded.
@@ -92,7 +92,6 @@ class TaskService:
         self._advertised: list[frozenset[str]] | None = None  # the programs of each pool
         self._environment: Mapping[str, str] = {}
         self._tools = ToolRouter(mesh, self.call_tool)
-        self._followers: WeakSet[ProcessHost] = WeakSet()  # the hosts of roles, which follow the main app
         self._run_workers = RunWorkers(config, mesh, self._start_beside)
         self._models = Tally()  # of all pools
         self._archives = Archives(mesh, [None if store is None else store.root, config.data_dir])
@@ -101,10 +100,10 @@ class TaskService:
             has_own = config.app is not None and script_app is None
             pools = self._run_workers.pools
             self._hosted = HostedApps(
-                mesh, store, self._archives, pools, self._start_beside, self._apps_changed, has_own=has_own
+                mesh, store, self._archives, pools, self._start_hosted, self._apps_changed, has_own=has_own
             )
         self.releases = ReleaseFollower(mesh, self._archives, self._hosted, lambda: self.programs)
-        self._main: Workers | None = None  # of the hosted apps
+        self.main: Workers | None = None  # of the hosted apps
         self.mesh = mesh
         self._variables: State | None = None
         self._read_variables: Callable[[], Mapping[str, Any]] = dict
@@ -164,8 +163,8 @@ class TaskService:
             self._hosted.environment = environment
         await self.releases.start()
 
-    def on_version(self, callback: Callable[[str, bool], None]) -> None:
-        """Register a callback for the main app's version and whether a release has replaced it, now and on changes."""
+    def on_version(self, callback: Callable[[str], None]) -> None:
+        """Register a callback for the main app's version, now and whenever that app changes."""
         self._on_version = callback
         self.advertise()
 
@@ -187,23 +186,20 @@ class TaskService:
         versions = [""] if main is None else main.versions  # several during a reload, none without a worker
         if self._on_version is not None and len(versions) == 1 and versions[0] != self._version:
             self._version = versions[0]
-            self._on_version(self._version, False)
+            self._on_version(self._version)
 
     def _main_pool(self) -> WorkerPool | None:
         """Return the pool of the app that has this node's version, ecosystems and load."""
-        return self._pool if self._main is None else self._main.pool
+        return self._pool if self.main is None else self.main.pool
 
     def _apps_changed(self) -> None:
         assert self._hosted is not None
         main = self._hosted.main
-        if main is not self._main:
-            self._main = main
-            for follower in self._followers:
-                if main is not None and main.host is not None:
-                    follower.follow(main.host)
+        if main is not self.main:
+            self.main = main
             if self._on_version is not None:
                 self._version = "" if main is None else main.pool.version
-                self._on_version(self._version, True)
+                self._on_version(self._version)
         self.advertise()
 
     async def reload(self, _: Reload, __: Caller) -> Reloaded:
@@ -223,18 +219,9 @@ class TaskService:
         main = self._main_pool()
         return Reloaded("" if main is None else main.version, list(self.programs))
 
-    def new_host(self) -> ProcessHost | None:
-        """Return a worker host that follows the main one of the hosted apps, or None if there is none."""
-        if self._main is None or self._main.host is None:
-            return None
-        self._followers.add(host := self._main.host.copy())
-        return host
-
     @property
-    def ecosystems(self) -> Mapping[str, Group]:
-        """The ecosystems that the workers have loaded, by name."""
-        if self._main is not None:
-            return self._main.pool.ecosystems
+    def own_ecosystems(self) -> Mapping[str, Group]:
+        """The ecosystems of `_app`, as its workers have loaded them, by name."""
         if self._pool is not None and not self._runs_own:
             return self._pool.ecosystems
         return self._app.ecosystems if self._app is not None else {}
@@ -242,12 +229,12 @@ class TaskService:
     @property
     def needs_variables(self) -> bool:
         """Whether the app declares variables, or may have been replaced by a pushed one that does."""
-        return self._main is not None or (self._app is not None and bool(self._app.variables))
+        return self.main is not None or (self._app is not None and bool(self._app.variables))
 
     @property
     def may_resize(self) -> bool:
         """Whether the pool consists of processes and can be resized."""
-        return self._main is not None or (self._offers and not self._runs_own and self._pool is not None)
+        return self.main is not None or (self._offers and not self._runs_own and self._pool is not None)
 
     def resize(self, workers: int) -> None:
         """Resize the pool in the background."""
@@ -264,17 +251,16 @@ class TaskService:
             except Closed:
                 return  # this node is leaving
 
-    async def run(self, message: RunTask, caller: Caller) -> TaskReply:
-        """Run one task. See `RunTask` for errors."""
+    async def run(self, message: RunTask, caller: Caller, workers: Workers | None = None) -> TaskReply:
+        """Run one task in the result of `workers_for`. See `RunTask` for errors."""
         if message.run_id:
             note_budget(self.mesh, message.run_id, message.has_budget)
         if message.code is not None and message.code.in_script:
             return await self._run_own_app(await self._fallback_pool(), message, caller)
-        if (beside := await self._workers_for(message, caller)) is not None:
-            async with beside as workers:
-                if workers.pushing is not None:
-                    await workers.pushing.prepare(message.after, is_required=True)
-                return await self._run_in(workers.pool, message, caller)
+        if workers is not None:
+            if workers.pushing is not None:
+                await workers.pushing.prepare(message.after, is_required=True)
+            return await self._run_in(workers.pool, message, caller)
         # A client runs its current declarations; a node runs those it advertised.
         is_live = self._app is not None and (self._runs_own or not self._offers)
         programs = self._app.offered if self._app is not None and is_live else self._offered
@@ -297,11 +283,14 @@ class TaskService:
         # Only threads see what the main block of the job's script has set up.
         return await self._run_own_app(await self._fallback_pool(), message, caller)
 
-    async def _workers_for(self, message: RunTask, caller: Caller) -> AbstractAsyncContextManager[Workers] | None:
-        """Return the workers for a task, or None if `_app` serves it. Raises UnknownMethod."""
+    async def workers_for(self, message: RunTask, caller: Caller) -> AbstractAsyncContextManager[Workers | None]:
+        """Provide the workers for a task, or None if `_app` serves it. Raises UnknownMethod."""
+        return await self._workers_beside(message, caller) or nullcontext()
+
+    async def _workers_beside(self, message: RunTask, caller: Caller) -> AbstractAsyncContextManager[Workers] | None:
         code = message.code
         hosted = self._hosted
-        if self._config.role == "client":
+        if self._config.role == "client" or (code is not None and code.in_script):
             return None
         if code is not None and code.is_shipped:
             return self._run_workers.use(code, message.run_id, caller.peer)
@@ -433,7 +422,7 @@ class TaskService:
                 return await self._call_tool_in(workers, name, args, timeout_s, after)
             tools = tools.union(*(one.pool.tools() for one in self._hosted.serving))
         if self._app is None or name not in tools:
-            known = ", ".join(sorted(tools)) if self._app or self._main else "none, it was started without --app"
+            known = ", ".join(sorted(tools)) if self._app or self.main else "none, it was started without --app"
             hint = did_you_mean(name, tools, end=" ")
             raise UnknownMethod(f"this node has no tool {name!r}; {hint}its tools: {known or 'none'}")
         if self._runs_own:
@@ -549,19 +538,30 @@ class TaskService:
             return True
         if pool is not self._main_pool():
             return False
-        is_released = self._main is not None and self._main.host is not None and self._main.host.folder is not None
+        is_released = self.main is not None and self.main.host is not None and self.main.host.folder is not None
         if is_released and caller is not None and caller.accepts_apps:
             return caller.app == pool.version  # otherwise it has not switched yet, or has switched already
         return True
+
+    async def route_tool(self, pool: WorkerPool | None, name: str, args: dict[str, Any], task: Task) -> Any:
+        """Call a tool for a task of the app that a pool has loaded; None stands for `_app`."""
+        if pool is None or self._has_callers_tools(pool, task.caller):
+            return await self._tools.route(name, args, task)
+        return await pool.call_tool(name, args, timeout_s=task.timeout_s)
+
+    async def _start_hosted(self, host: ProcessHost, stack: AsyncExitStack) -> Workers:
+        workers = await self._start_beside(host)
+        stack.push_async_callback(workers.close)
+        if self.start_roles is not None:
+            await self.start_roles(workers)
+        return workers
 
     async def _start_beside(self, host: ProcessHost) -> Workers:
         return await self._start_workers(App(), host)
 
     async def _start_workers(self, app: App, host: ProcessHost | None, workers: int = 0) -> Workers:
         async def on_tool_call(name: str, args: dict[str, Any], task: Task) -> Any:
-            if self._has_callers_tools(pool, task.caller):
-                return await self._tools.route(name, args, task)
-            return await pool.call_tool(name, args, timeout_s=task.timeout_s)
+            return await self.route_tool(pool, name, args, task)
 
         memory_mb = self._config.worker_memory_mb
         pool = WorkerPool(

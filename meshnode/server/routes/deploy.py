@@ -104,7 +104,7 @@ async def push_app(request: Request) -> Response:
         force=body.force,
     )
     outcome.warnings += warnings
-    return await _report(mesh, "app.push", body.name, outcome)
+    return await _report(mesh, outcome)
 
 
 async def roll_back_app(request: Request) -> Response:
@@ -114,14 +114,14 @@ async def roll_back_app(request: Request) -> Response:
     outcome = await sender.roll_back(
         mesh, body.to, body.tags, name=body.name, number=body.release, skip_build=body.skip_build
     )
-    return await _report(mesh, "app.rollback", body.name, outcome)
+    return await _report(mesh, outcome)
 
 
 async def remove_app(request: Request) -> Response:
     """Stop serving an app."""
     mesh = node_of(request).mesh
     body = decode_body(await read_body(request, MAX_RELOAD_BYTES) or b"{}", AppName)
-    return await _report(mesh, "app.remove", body.name, await sender.remove(mesh, body.name))
+    return await _report(mesh, await sender.remove(mesh, body.name))
 
 
 class ReloadBody(msgspec.Struct, forbid_unknown_fields=True):
@@ -146,8 +146,7 @@ async def reload_app(request: Request) -> Response:
     return json_response({"reloaded": reloaded})
 
 
-async def _report(mesh: Mesh, action: str, name: str, outcome: sender.Outcome) -> Response:
-    audit(action, target=name or "unnamed", started=outcome.started, ended=outcome.ended)
+async def _report(mesh: Mesh, outcome: sender.Outcome) -> Response:
     releases = await list_releases(mesh)
     report: dict[str, Any] = {"warnings": outcome.warnings}
     for key, numbers in (("started", outcome.started), ("ended", outcome.ended), ("kept", outcome.kept)):

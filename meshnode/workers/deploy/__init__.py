@@ -4,6 +4,7 @@
 
 sender         takes a push, a rollback or a removal through these steps
 rules          decides which releases start and end, and refuses harmful changes
+steps          refuses a push whose predictors differ from those of a state that it keeps
 messages       the requests to hosts, which `meshnode.node.features.hosted_apps` serves
 build_check    builds a release's programs with their states
 archives       stores the files of releases, and passes them between nodes

@@ -88,7 +88,10 @@ class Archives:
         return files
 
     async def files(self, digest: str, source: str = "") -> list[File]:
-        """Return a release's files, from a peer unless this node has them intact. Raises MeshError."""
+        """Return a release's files, from a peer unless this node has them intact. Raises MeshError.
+
+        Its own archive is stored again too, so that one from a backup no longer depends on that backup's key.
+        """
         problem = "no node that is up has its files; start one that has, or push it again"
         first = self._mesh.me.node_id if self.has(digest) else source
         async for archive in read_archive(self._mesh, ReadArchive(digest), first):

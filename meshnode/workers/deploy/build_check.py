@@ -3,25 +3,27 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
+from typing import Any
 
 import msgspec
 
 from meshnode.core.serialization import pack, unpack
 from meshnode.core.text.json_text import to_json
-from meshnode.errors import AppError, MeshError, Overloaded
+from meshnode.errors import AppError, InvalidInput, MeshError, Overloaded
 from meshnode.evaluation.promoted_state import Promotion, digest_of
 from meshnode.evaluation.state_loading import state_as_object
-from meshnode.mesh import Member
 from meshnode.optimization.state_precheck import NO_INPUTS, was_built
 from meshnode.programs.adapters import Predictor
 from meshnode.programs.dspy_state import demos_by_predictor
-from meshnode.programs.roles import Group, leaves
+from meshnode.programs.roles import leaves
 from meshnode.programs.state_validation import split_model
 from meshnode.programs.tasks.observation import TaskOptions
 from meshnode.programs.tasks.result import TaskReply
+from meshnode.workers.ecosystems.role_states import leaf_states, read_state
 from meshnode.workers.pool import WorkerPool
 from meshnode.workers.protocol import Task
+from meshnode.workers.started import Workers
 
 
 def plain_programs(pool: WorkerPool) -> list[str]:
@@ -30,26 +32,43 @@ def plain_programs(pool: WorkerPool) -> list[str]:
     return sorted(pool.programs() - pool.ecosystems.keys() - in_roles)
 
 
-def role_programs(pool: WorkerPool, me: Member) -> list[str]:
-    """Return the programs of the roles that this host takes."""
-    return sorted({program for group in pool.ecosystems.values() for program in _role_programs(group, me)})
+async def check_builds(workers: Workers, states: Mapping[str, Promotion]) -> dict[str, str]:
+    """Build the programs and this host's roles, and return `Release.steps`. Raises AppError.
 
-
-async def check_builds(pool: WorkerPool, states: Mapping[str, Promotion]) -> dict[str, str]:
-    """Build these programs, and return `Release.steps`. A state of version 0 is a new one. Raises AppError."""
+    A state of version 0 is a new one.
+    """
     steps = {}
-    for program, promotion in states.items():
-        if (error := await build_error(pool, program, promotion.state)) is not None:
-            if promotion.state is None or await build_error(pool, program, None) is not None:
-                raise AppError(f"{error}; if it cannot run on this host, add --skip-build")
-            raise AppError(f"{error}; {_advice(program, promotion)}")
-        predictors = await _predictors_of(pool, program, promotion.state)
-        if not predictors:
-            continue
-        if _ignores_all_demos(predictors, promotion.state):
-            raise AppError(f"no demo of {program!r} has the fields of a predictor; {_advice(program, promotion)}")
-        steps[program] = digest_of(to_json([(one.name, one.inputs, one.outputs) for one in predictors]))
-    return steps
+    for program in plain_programs(workers.pool):
+        promotion = states[program]
+        steps[program] = await _check_build(workers.pool, program, promotion.state, _advice(program, promotion))
+    for name, group in workers.pool.ecosystems.items():
+        assert workers.roles is not None, "a hosted app has its roles"
+        advice = _advice(name, states[name])
+        try:
+            state = read_state(split_model(states[name].state)[0], group)
+        except InvalidInput as error:
+            raise AppError(f"{error}; {advice}") from None
+        for path, role, own in leaf_states(state, group):
+            if (pool := workers.roles.pool_of(path)) is not None:
+                steps[role.program] = await _check_build(pool, role.program, to_json(own) if own else None, advice)
+    return {program: digest for program, digest in steps.items() if digest}
+
+
+async def _check_build(pool: WorkerPool, program: str, state: bytes | None, advice: str) -> str:
+    if (error := await build_error(pool, program, state)) is not None:
+        if state is None or await build_error(pool, program, None) is not None:
+            raise AppError(f"{error}; if it cannot run on this host, add --skip-build")
+        raise AppError(f"{error}; {advice}")
+    described = await _describe(pool, program, state)
+    if _ignores_all_demos(_predictors_in(described), state):
+        raise AppError(f"no demo of {program!r} has the fields of a predictor; {advice}")
+    return steps_in(described)
+
+
+def steps_in(described: Mapping[str, Any]) -> str:
+    """Return the digest of the predictors in a program's description; empty if it has none."""
+    predictors = _predictors_in(described)
+    return digest_of(to_json([(one.name, one.inputs, one.outputs) for one in predictors])) if predictors else ""
 
 
 async def build_error(pool: WorkerPool, program: str, state: bytes | None) -> MeshError | None:
@@ -61,10 +80,13 @@ async def build_error(pool: WorkerPool, program: str, state: bytes | None) -> Me
     return None
 
 
-async def _predictors_of(pool: WorkerPool, program: str, state: bytes | None) -> list[Predictor]:
+async def _describe(pool: WorkerPool, program: str, state: bytes | None) -> dict[str, Any]:
     options = TaskOptions(finds_budget_gaps=True)
     reply = await _run(pool, Task(program=program, inputs=pack({}), state=split_model(state)[0], options=options))
-    described = {} if reply.error is not None else unpack(reply.prediction)
+    return {} if reply.error is not None else dict(unpack(reply.prediction))
+
+
+def _predictors_in(described: Mapping[str, Any]) -> list[Predictor]:
     return msgspec.convert(described.get("predictors") or [], list[Predictor])
 
 
@@ -85,16 +107,10 @@ def _advice(program: str, promotion: Promotion) -> str:
 
 def _ignores_all_demos(predictors: Sequence[Predictor], state: bytes | None) -> bool:
     """Return whether a state has demos, all of which DSPy would silently leave out of every prompt."""
-    demos = None if state is None else state_as_object(state).get("demos")
+    demos = None if state is None or not predictors else state_as_object(state).get("demos")
     if not (demos and isinstance(demos, list)):
         return False
     seen = demos_by_predictor(demos, [one.name for one in predictors])
     return not any(
         demo.keys() & one.inputs and demo.keys() & one.outputs for one in predictors for demo in seen[one.name]
     )
-
-
-def _role_programs(group: Group, me: Member) -> Iterator[str]:
-    for role in group.roles:
-        if role.tags.items() <= me.tags.items():
-            yield from [role.program] if role.group is None else _role_programs(role.group, me)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 
 from msgspec.structs import replace
 
@@ -10,7 +10,6 @@ from consensus.machines.composite import Machine
 from consensus.machines.releases import Release, Releases, Switch
 from meshnode.core.text.suggestions import did_you_mean
 from meshnode.errors import InvalidInput
-from meshnode.evaluation.promoted_state import decoded
 from meshnode.mesh import Member
 
 
@@ -38,18 +37,6 @@ def check_names(releases: Releases, release: Release) -> None:
             advice = f"push with --name {owner.name}" if owner.name else "push without --name"
             raise InvalidInput(
                 f"the program {program!r} belongs to {label(owner.name)}; rename it, or to replace that app, {advice}"
-            )
-
-
-def check_steps(machine: Machine, release: Release, given: Collection[str]) -> None:
-    """Raise InvalidInput if a program keeps a state that was chosen for other steps. given: those with new states."""
-    for program in sorted(release.steps.keys() - {*given}):
-        owner = machine.releases.of_program(program)
-        promotion = decoded(machine.promotions.of(program).current)
-        if owner is not None and promotion.state is not None and release.has_other_steps(owner, program):
-            raise InvalidInput(
-                f"the predictors or fields of {program!r} have changed since its version {promotion.version} was "
-                f"promoted; push with --state {program}=FILE, which may also be the same state"
             )
 
 

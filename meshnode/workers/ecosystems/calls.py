@@ -92,9 +92,9 @@ class _Call:
 
 
 class EcosystemCalls:
-    """The calls that this node owns. runners(name): the live members that run an ecosystem."""
+    """The calls that this node owns. runners(task): the live members that run the roles of a call."""
 
-    def __init__(self, mesh: Mesh, runners: Callable[[str], Iterable[Member]], spans: SpanRecorder | None) -> None:
+    def __init__(self, mesh: Mesh, runners: Callable[[RunTask], Iterable[Member]], spans: SpanRecorder | None) -> None:
         self._mesh = mesh
         self._runners = runners
         self._spans = spans
@@ -219,10 +219,11 @@ class EcosystemCalls:
             options=task.options,
             variables=task.variables if task.options is not None and task.options.is_pinned else None,
             user=task.user,
+            code=task.code,
         )
         try:
             with within(self._spans, f"role {record.role}"):
-                reply, record.node = await self._run_with_failover(group, role, message, call.ends)
+                reply, record.node = await self._run_with_failover(call, role, message)
         except MeshError as error:
             record.error = str(error)
             raise
@@ -233,19 +234,17 @@ class EcosystemCalls:
         record.error = f"{reply.error.type}: {reply.error.message}" if reply.error is not None else ""
         return reply, record
 
-    async def _run_with_failover(
-        self, group: Group, role: Role, message: RunRole, deadline: float
-    ) -> tuple[TaskReply, str]:
+    async def _run_with_failover(self, call: _Call, role: Role, message: RunRole) -> tuple[TaskReply, str]:
         """Run a role with failover, waiting for a node if it is required. Return the reply and the node id."""
         loop = asyncio.get_running_loop()
         placement = self._placement_of(message.role, role)
         key = _key_of(role, message.inputs)
-        deadline = min(deadline, loop.time() + message.timeout_s)
+        deadline = min(call.ends, loop.time() + message.timeout_s)
         tried: set[str] = set()
         lacking = True  # every node tried so far lacks a prerequisite
         pause_s, retry_after_s = MIN_BACKOFF_S, math.inf
         while True:
-            placement.update(self._runners(group.name))
+            placement.update(self._runners(call.task))
             now = loop.time()
             node = placement.choose(now, tried, key)
             if node is None:
@@ -303,7 +302,7 @@ class EcosystemCalls:
         if reply is not None and reply.error is not None:
             error = f"{reply.error.type}: {reply.error.message}"
         now = asyncio.get_running_loop().time()
-        names = {member.node_id: member.name for member in self._runners(group.name)}
+        names = {member.node_id: member.name for member in self._runners(call.task)}
         seen = {
             "ecosystem": group.name,
             "inputs": unpack(call.task.example),

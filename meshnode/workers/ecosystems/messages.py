@@ -9,12 +9,14 @@ import msgspec
 from meshnode.evaluation.scheduler.messages import TaskReply
 from meshnode.mesh import Request
 from meshnode.programs.tasks.observation import TaskOptions
+from meshnode.programs.tasks.run_code import RunCode
 
 
 class RunRole(Request[TaskReply], array_like=True, frozen=True):
     """Request to run a role once.
 
     role: a path such as "inference.cache". part: identifies this run within its call. caller: the ecosystem's caller.
+    code: None if the ecosystem had no release when its call began.
     Other fields and errors are as in `RunTask`. Fails with Unreachable while the role is down; `retry_after_s` is the
     time until it restarts.
     """
@@ -34,6 +36,7 @@ class RunRole(Request[TaskReply], array_like=True, frozen=True):
     user: str = ""
     options: TaskOptions | None = None
     variables: bytes | None = None
+    code: RunCode | None = None
 
 
 class RoleReply(msgspec.Struct, array_like=True, frozen=True):

@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from meshnode.core.logs import get_logger
 from meshnode.core.text.redaction import hide_in_text
 from meshnode.core.text.suggestions import did_you_mean
-from meshnode.errors import InvalidInput, MeshError, NoWorker, UnknownMethod, Unreachable
+from meshnode.errors import AppError, InvalidInput, MeshError, NoWorker, UnknownMethod, Unreachable
 from meshnode.mesh import Member
 from meshnode.programs.roles import Group, Role, leaves
 from meshnode.programs.tasks.observation import applying_cache_option
@@ -91,6 +91,18 @@ class RoleProcesses:
         for path, role in leaves(fitting):
             self._roles[path] = _LocalRole(role, supervisor)
         self._step(supervisor, None)
+
+    async def attempted(self) -> None:
+        """Wait until no role is starting."""
+        while starting := [local.task for local in self._roles.values() if local.task is not None]:
+            await asyncio.wait(starting)
+
+    def pool_of(self, path: str) -> WorkerPool | None:
+        """Return a role's pool, or None if the role is not for this node. Raises AppError if it has not started."""
+        local = self._roles.get(path)
+        if local is not None and local.pool is None:
+            raise AppError(f"the role {path} does not start: {hide_in_text(local.supervisor.status(path).trouble)}")
+        return None if local is None else local.pool
 
     @property
     def names(self) -> frozenset[str]:
@@ -188,8 +200,8 @@ class RoleProcesses:
         self._step(self._roles[found[0]].supervisor, RestartRequested(path))
         return found
 
-    def follow_version(self, version: str | None) -> None:
-        """Reload each role that runs a different app version, or all for None; old processes drain."""
+    def follow_version(self, version: str) -> None:
+        """Reload each role that runs a different app version; old processes drain."""
         for path, local in self._roles.items():
             if (
                 version != ""

@@ -8,7 +8,7 @@ Top-level "variables" apply to all roles; a role's own variables override them.
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from typing import Any, TypeAlias
 
 from meshnode.errors import InvalidInput
@@ -43,3 +43,12 @@ def state_of(state: State, role: Role) -> State:
     if variables := {**state.get(VARIABLES, {}), **own.get(VARIABLES, {})}:
         own[VARIABLES] = variables
     return own
+
+
+def leaf_states(state: State, group: Group) -> Iterator[tuple[str, Role, State]]:
+    """Yield the path and the state of each role, descending into nested ecosystems."""
+    for role in group.roles:
+        if role.group is None:
+            yield f"{group.name}.{role.name}", role, state_of(state, role)
+        else:
+            yield from leaf_states(state_of(state, role), role.group)

@@ -6,9 +6,10 @@ import pytest
 
 from meshnode.errors import AppError, Overloaded
 from meshnode.node.features import code_pools
-from meshnode.node.features.code_pools import CodePools, Workers
+from meshnode.node.features.code_pools import CodePools
 from meshnode.programs.app import App
 from meshnode.workers.pool import ThreadPool
+from meshnode.workers.started import Workers
 from tests.support.waiting import until
 
 

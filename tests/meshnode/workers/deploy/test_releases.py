@@ -4,8 +4,8 @@ import asyncio
 import io
 
 import pytest
+from structlog.testing import capture_logs
 
-from meshnode import Config, Node
 from meshnode.backup.records import AppArchive
 from meshnode.backup.restore import restore_backup, verify_backup
 from meshnode.core.host.node_registry import registered
@@ -13,16 +13,15 @@ from meshnode.core.serialization import pack, unpack
 from meshnode.errors import AppError, InvalidInput, MeshError, Unreachable
 from meshnode.evaluation.scheduler.messages import RunTask
 from meshnode.node.features import hosted_apps
-from meshnode.node.features import node as node_module
-from meshnode.optimization.promotion import checked_promotion
-from meshnode.shipping.bundle import file_of
 from meshnode.workers.deploy import sender
 from meshnode.workers.deploy.listing import list_releases
 from tests.meshnode.backup import backups
 from tests.meshnode.cli.command import CommandLine
-from tests.meshnode.jobs.conftest import lab as lab
 from tests.meshnode.shipping.wheels import local_index, write_wheel
+from tests.meshnode.workers.deploy.pushes import push, roll_back, start_with_own_app
 from tests.support.waiting import until
+
+pytestmark = pytest.mark.usefixtures("no_import_into_this_process")
 
 #: Its program loads only a state that has the key of its code.
 APP = """
@@ -42,43 +41,14 @@ class Program:
     def __call__(self, inputs):
         return {{"answer": [{key!r}, self.word]}}
 """
-STEPS = """
-import dspy, meshnode
-app = meshnode.App()
-
-@app.program("qa")
-class Program(dspy.Module):
-    def __init__(self):
-        self.classify = dspy.Predict("line -> answer")
-        {more}
-
-    def forward(self, line):
-        return self.classify(line=line)
-"""
-
-
-@pytest.fixture(autouse=True)
-def no_import_into_this_process(monkeypatch):
-    monkeypatch.setattr(node_module, "load_node_app", lambda config: asyncio.sleep(0))
 
 
 def source(key, program="qa", building="pass"):
     return APP.format(key=key, program=program, building=building)
 
 
-async def push(node, files, state=None, *, on=(), tags=None, **options):
-    files = {"app.py": files} if isinstance(files, str) else files
-    states = [] if state is None else [await checked_promotion(node.mesh, "qa", state, "file")]
-    sent = [file_of(path, text.encode()) for path, text in files.items()]
-    return await sender.push(node.mesh, sent, on, tags or {}, states=states, **options)
-
-
 async def answer(node, program="qa", **options):
     return (await node.programs.call(program, {}, **options)).prediction["answer"]
-
-
-def roll_back(node, **options):
-    return sender.roll_back(node.mesh, options.pop("on", ()), {}, **options)
 
 
 async def test_code_and_state_go_forward_and_back_together(lab):
@@ -140,18 +110,8 @@ async def test_apps_run_side_by_side_and_do_not_harm_each_other(lab):
     assert (a.mesh.me.programs, await answer(a)) == ({"qa"}, ["one", "kept"])
 
 
-async def test_a_call_that_has_not_seen_the_first_release_runs_in_the_hosts_own_app(lab, tmp_path, monkeypatch):
-    (tmp_path / "app.py").write_text(source("own"))
-    monkeypatch.chdir(tmp_path)
-    settings = {
-        "key_file": tmp_path / "mesh.key",
-        "accept_apps": tmp_path / "a",
-        "port": 0,
-        "http": False,
-        "workers": 1,
-    }
-    a = lab.nodes.running["a"] = Node(Config(name="a", app="app:app", **settings))
-    await a.start()
+async def test_a_call_that_has_not_seen_the_first_release_runs_in_the_hosts_own_app(lab, monkeypatch):
+    a = await start_with_own_app(lab, source("own"), monkeypatch)
     await a.programs.promote("qa", {"own": "state"})
     with pytest.raises(InvalidInput, match="would remove the promoted 'qa'"):
         await push(a, source("other", "rank"))
@@ -212,19 +172,14 @@ async def test_a_host_on_which_a_program_fails_does_not_let_its_last_working_hos
         await b.retire()
 
 
-@pytest.mark.slow
-async def test_demos_stay_with_the_predictors_that_they_were_chosen_for(lab):
+async def test_a_push_is_audited_even_if_its_caller_leaves_right_after_the_switch(lab):
     a = await lab.start("a")
-    first = {"demos": [{"classify": {"line": "taxi", "answer": "travel"}}]}
-    await push(a, STEPS.format(more=""), first)
-    two_steps = STEPS.format(more="self.check = dspy.Predict('answer -> verdict')")
-    with pytest.raises(InvalidInput, match=r"predictors or fields of 'qa' have changed.*--state qa=FILE"):
-        await push(a, two_steps)
-    with pytest.raises(AppError, match="no demo of 'qa' has the fields of a predictor"):
-        await push(a, two_steps, {"demos": [{"text": "taxi", "category": "travel"}]})
-    await push(a, two_steps, {"demos": [first["demos"][0] | {"check": {"answer": "travel", "verdict": "ok"}}]})
-    with pytest.raises(InvalidInput, match="predictors of release 1; to take the code back too"):
-        await a.programs.rollback("qa")
+    with capture_logs() as logs:
+        pushing = asyncio.create_task(push(a, source("one")))
+        a.mesh.state.listen(lambda _: a.mesh.state.machine.releases.revision and pushing.cancel())
+        await asyncio.wait([pushing])
+    assert pushing.cancelled()
+    assert [(one["action"], one["target"]) for one in logs if one["event"] == "audit"] == [("app.push", "unnamed")]
 
 
 async def test_a_canceled_push_changes_nothing(lab):

@@ -1,0 +1,180 @@
+"""No call runs the code of one release with the state of another."""
+
+import asyncio
+import runpy
+
+import pytest
+
+import meshnode
+from meshnode.errors import AppError, InvalidInput
+from tests.meshnode.workers.deploy.pushes import push, roll_back, start_with_own_app
+from tests.support.waiting import until
+
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("no_import_into_this_process")]
+
+#: Its answer names its code and its demo.
+STEPS = """
+import dspy, meshnode
+app = meshnode.App()
+
+@app.program({program!r})
+class Program(dspy.Module):
+    def __init__(self):
+        self.classify = dspy.ChainOfThought("line -> answer")
+        {more}
+
+    def forward(self, line):
+        return dspy.Prediction(answer=[{code!r}, *(demo["answer"] for demo in self.classify.predict.demos)])
+"""
+SECOND_STEP = "self.check = dspy.Predict('answer -> verdict')"
+#: Each role answers with its code and its state. The coordinator waits for the file `gate`, if it is given one.
+TEAM = """
+import asyncio, os, meshnode
+app = meshnode.App()
+
+@app.tool
+def tool_of_{code}() -> str:
+    return {code!r}
+
+@app.program("speak")
+class Speak:
+    word = None
+
+    def load_state(self, state):
+        self.word = state["word"]
+
+    def __call__(self, inputs):
+        return {{"said": [{code!r}, self.word]}}
+
+async def lead(inputs, session):
+    if gate := inputs.get("gate"):
+        open(gate + ".reached", "w").close()
+        while not os.path.exists(gate):
+            await asyncio.sleep(0.01)
+    said = (await session.roles.{role}())["said"]
+    return {{"answer": [{code!r}, *said, await session.tools.tool_of_{code}()]}}
+
+app.add(meshnode.ecosystem("qa", coordinator=lead, {role}=meshnode.role("speak", needed=False)))
+"""
+
+
+def steps(code="one", more="", program="qa"):
+    return STEPS.format(code=code, more=more, program=program)
+
+
+def demos(answer):
+    return {"demos": [{"line": "taxi", "answer": answer}]}
+
+
+async def test_demos_stay_with_the_predictors_that_they_were_chosen_for(lab):
+    a = await lab.start("a")
+    await push(a, steps(), demos("first"))
+    with pytest.raises(InvalidInput, match=r"predictors or fields of 'qa' have changed.*--state qa=FILE"):
+        await push(a, steps(more=SECOND_STEP))
+    with pytest.raises(AppError, match="no demo of 'qa' has the fields of a predictor"):
+        await push(a, steps(more=SECOND_STEP), {"demos": [{"text": "taxi", "category": "travel"}]})
+    await push(a, steps(more=SECOND_STEP), demos("second"))
+    await roll_back(a)
+    await a.programs.promote("qa", demos("first again"))
+    await roll_back(a)
+    with pytest.raises(InvalidInput, match=r"version 3: it was promoted for other predictors; to take the code back"):
+        await a.programs.rollback("qa")
+
+
+@pytest.mark.parametrize("origin", ["own app", "not built"])
+async def test_steps_that_no_push_has_recorded_come_from_the_running_code(lab, monkeypatch, origin):
+    if origin == "own app":
+        a = await start_with_own_app(lab, steps(), monkeypatch)
+    else:
+        a = await lab.start("a")
+        await push(a, steps(), skip_build=True)
+    await a.programs.promote("qa", demos("first") | {"mesh_prompt": "compact"})
+    with pytest.raises(InvalidInput, match="predictors or fields of 'qa' have changed"):
+        await push(a, steps(more=SECOND_STEP))
+    await push(a, steps("the same steps"))
+    await roll_back(a)
+    await push(a, steps(more=SECOND_STEP), demos("second"))
+    with pytest.raises(InvalidInput, match="promoted for other predictors"):
+        await a.programs.rollback("qa")
+
+
+async def test_a_state_is_kept_only_by_force_if_the_running_code_does_not_build(lab):
+    a = await lab.start("a")
+    await push(a, steps(more="raise OSError"), demos("first"), skip_build=True)
+    with pytest.raises(InvalidInput, match=r"cannot tell whether the predictors of 'qa' have changed.*--force"):
+        await push(a, steps())
+    await push(a, steps(), force=True)
+    assert (await a.programs.call("qa", {"line": ""})).prediction["answer"] == ["one", "first"]
+
+
+async def test_a_push_checks_the_state_of_each_role(lab):
+    def team(role, more=""):
+        declared = f"meshnode.ecosystem('qa', coordinator=lambda inputs: {{}}, {role}='sort')"
+        return f"{steps(more=more, program='sort')}\napp.add({declared})"
+
+    a = await lab.start("a")
+    await push(a, team("sorter"), {"sorter": demos("first")})
+    with pytest.raises(AppError, match=r"unknown roles: sorter.*--state qa=FILE"):
+        await push(a, team("renamed"))
+    with pytest.raises(InvalidInput, match="predictors or fields of 'qa' have changed"):
+        await push(a, team("sorter", SECOND_STEP))
+    with pytest.raises(AppError, match="no demo of 'sort' has the fields of a predictor"):
+        await push(a, team("sorter"), {"sorter": {"demos": [{"text": "taxi"}]}})
+
+
+async def test_all_roles_of_a_call_run_in_its_release(lab):
+    async def answer(**inputs):
+        return (await a.ecosystems.call("qa", inputs))["answer"]
+
+    async def call_without_pause():
+        while not is_done.is_set():
+            answers.add(tuple(await answer()))
+
+    a = await lab.start("a")
+    await lab.start("b", voter="never")
+    await push(a, TEAM.format(code="one", role="first"), {"first": {"word": "one"}})
+    answers = set()
+    is_done = asyncio.Event()
+    async with asyncio.TaskGroup() as group:
+        group.create_task(call_without_pause())
+        slow = group.create_task(answer(gate=str(lab.gate)))
+        await until(lab.gate.with_suffix(".reached").exists)
+        await push(a, TEAM.format(code="two", role="second"), {"second": {"word": "two"}})
+        assert await answer() == ["two"] * 4
+        assert (await a.call("a", "qa", {}))["answer"] == ["two"] * 4
+        lab.gate.touch()
+        assert await slow == ["one"] * 4
+        await roll_back(a)
+        assert await answer() == ["one"] * 4
+        is_done.set()
+    assert answers <= {("one",) * 4, ("two",) * 4}
+
+
+@pytest.mark.parametrize("origin", ["own app", "release"])
+async def test_a_remote_program_runs_in_a_release_that_has_its_state(lab, monkeypatch, origin):
+    async def answer(program):
+        return (await asyncio.to_thread(program, line="")).answer
+
+    async def push_and_tell(*given):
+        await push(a, *given)
+        await asyncio.to_thread(mesh.programs.history, "qa")  # waits for the change
+
+    if origin == "own app":
+        a = await start_with_own_app(lab, steps(), monkeypatch)
+    else:
+        a = await lab.start("a")
+        await push(a, steps())
+    await a.programs.promote("qa", demos("first"))
+    (script := lab.folder / "service.py").write_text(steps("of the service"))
+    app = meshnode.App()
+    app.program("qa")(runpy.run_path(str(script))["Program"])
+    mesh = await asyncio.to_thread(meshnode.connect, a.ready["gossip"], app=app, key_file=lab.folder / "mesh.key")
+    try:
+        earlier = await asyncio.to_thread(mesh.remote, "qa")
+        await push_and_tell(steps("two"), demos("second"))
+        assert await answer(earlier) == ["one", "first"]
+        later = await asyncio.to_thread(mesh.remote, "qa")
+        await push_and_tell(steps("fixed"))
+        assert await answer(later) == ["fixed", "second"]
+    finally:
+        await asyncio.to_thread(mesh.close)
