@@ -79,13 +79,20 @@ async def test_code_and_state_go_forward_and_back_together(lab):
     assert listed == [(2, 4, []), (1, 1, ["a"])]
 
 
-async def test_a_program_that_cannot_serve_degrades_health_until_its_state_is_fixed(lab):
-    a = await lab.start("a")
+async def test_a_program_that_cannot_serve_degrades_health_until_its_state_is_fixed(lab, tmp_path, monkeypatch):
+    monkeypatch.setenv("MESHNODE_RUNTIME_DIR", str(tmp_path / "run"))
+    a = await lab.start("a", http=True)
     await push(a, source("one"), {"two": "for other code"}, skip_build=True)
     with pytest.raises(MeshError, match="KeyError"):
         await answer(a)
     assert await answer(a, state={"one": "given"}) == ["one", "given"]
     assert "KeyError" in a.health()["workers"]["problem"]
+    with registered(a.ready, a.token):
+        (listed,) = (await CommandLine(tmp_path).run("programs", "--json")).json
+        checked = await CommandLine(tmp_path).run("doctor")
+    assert (listed["nodes"], list(listed["unable"])) == ([], ["a"])
+    assert checked.code == 1
+    assert "program qa on a" in checked.out
     await a.programs.promote("qa", {"one": "fixed"})
     assert a.health()["workers"]["status"] == "ok"
 
