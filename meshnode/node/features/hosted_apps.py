@@ -20,7 +20,7 @@ from consensus.machines.releases import Code, Release
 from meshnode.core.backoff import backoff_delay
 from meshnode.core.logs import get_logger
 from meshnode.core.text.redaction import hide_in_text
-from meshnode.errors import AppError, MeshError, UnknownMethod
+from meshnode.errors import AppError, UnknownMethod
 from meshnode.evaluation.promoted_state import promotion_of
 from meshnode.mesh import Mesh
 from meshnode.node.features.code_pools import START_WAIT_S, CodePools
@@ -180,7 +180,7 @@ class HostedApps:
                     if not holder.release.skip_build:
                         await self._warm_up(workers.pool)
                     await asyncio.Future()
-            except MeshError as error:
+            except Exception as error:  # also an unexpected one, so that `health` reports it
                 holder.workers = None
                 holder.problem = _problem(holder.release, error)
                 holder.attempted.set()
@@ -292,7 +292,7 @@ def described(release: Release, workers: Workers) -> Release:
     return replace(release, requirements=versions.requirements, packages=versions.packages)
 
 
-def _problem(release: Release, error: MeshError) -> str:
+def _problem(release: Release, error: Exception) -> str:
     if release is OWN_APP:
         return hide_in_text(f"no app runs here yet; deploy one with `meshnode app push` ({error})")
     which = f"release {release.number}" if release.number else "the pushed app"

@@ -19,7 +19,6 @@ from meshnode.core.logs import get_logger
 from meshnode.core.text.redaction import hide_in_text
 from meshnode.core.text.suggestions import did_you_mean
 from meshnode.errors import AppError, InvalidInput, MeshError, NoWorker, UnknownMethod, Unreachable
-from meshnode.mesh import Member
 from meshnode.programs.roles import Group, Role, leaves
 from meshnode.programs.tasks.observation import applying_cache_option
 from meshnode.programs.tasks.result import TaskReply
@@ -70,8 +69,9 @@ class _LocalRole:
 class RoleProcesses:
     """Hosts the roles that match this node's tags."""
 
-    def __init__(self, make_pool: MakePool) -> None:
+    def __init__(self, make_pool: MakePool, tags: Mapping[str, str]) -> None:
         self._make_pool = make_pool
+        self._tags = tags
         self._roles: dict[str, _LocalRole] = {}
         self._supervisors: dict[str, RoleSupervisor] = {}
         self._groups: dict[str, Group] = {}
@@ -79,14 +79,14 @@ class RoleProcesses:
         self._variables: Mapping[str, Any] | None = None
         self._closed = False
 
-    async def follow(self, group: Group, me: Member) -> None:
+    async def follow(self, group: Group) -> None:
         """Start supervising an ecosystem, replacing any earlier declaration."""
         if self._groups.get(group.name) == group or self._closed:
             return
         self._groups[group.name] = group
         if group.name in self._supervisors:
             await self._stop_roles(group.name)
-        fitting = _fitting(group, me)
+        fitting = _fitting(group, self._tags)
         supervisor = self._supervisors[group.name] = RoleSupervisor(fitting)
         for path, role in leaves(fitting):
             self._roles[path] = _LocalRole(role, supervisor)
@@ -290,10 +290,10 @@ class RoleProcesses:
         self._step(local.supervisor, RoleExited(path, why))
 
 
-def _fitting(group: Group, me: Member) -> Group:
+def _fitting(group: Group, tags: Mapping[str, str]) -> Group:
     """Return the ecosystem with only the roles that match this node's tags."""
-    fit = [role for role in group.roles if all(me.tags.get(key) == value for key, value in role.tags.items())]
+    fit = [role for role in group.roles if role.tags.items() <= tags.items()]
     return replace(
         group,
-        roles=tuple(role if role.group is None else replace(role, group=_fitting(role.group, me)) for role in fit),
+        roles=tuple(role if role.group is None else replace(role, group=_fitting(role.group, tags)) for role in fit),
     )
