@@ -101,7 +101,7 @@ async def _run(pool: WorkerPool, task: Task) -> TaskReply:
 
 def _advice(program: str, promotion: Promotion) -> str:
     if promotion.version:
-        return f"that is its version {promotion.version}, so push with --state {program}=FILE"
+        return f"{program!r} has version {promotion.version}, so push with --state {program}=FILE"
     return "give --state a state for this code"
 
 

@@ -77,7 +77,7 @@ async def test_demos_stay_with_the_predictors_that_they_were_chosen_for(lab):
     await roll_back(a)
     await a.programs.promote("qa", demos("first again"))
     await roll_back(a)
-    with pytest.raises(InvalidInput, match=r"version 3: it was promoted for other predictors; to take the code back"):
+    with pytest.raises(InvalidInput, match=r"version 3: it was promoted for other predictors.*app rollback 1`"):
         await a.programs.rollback("qa")
 
 
@@ -122,7 +122,7 @@ async def test_a_push_checks_the_state_of_each_role(lab):
         await push(a, team("sorter"), {"sorter": {"demos": [{"text": "taxi"}]}})
 
 
-async def test_all_roles_of_a_call_run_in_its_release(lab):
+async def test_all_roles_of_a_call_run_in_its_release(lab, monkeypatch):
     async def answer(**inputs):
         return (await a.ecosystems.call("qa", inputs))["answer"]
 
@@ -130,7 +130,8 @@ async def test_all_roles_of_a_call_run_in_its_release(lab):
         while not is_done.is_set():
             answers.add(tuple(await answer()))
 
-    a = await lab.start("a")
+    a = await start_with_own_app(lab, TEAM.format(code="own", role="first"), monkeypatch)
+    assert await answer() == ["own", "own", None, "own"]
     await lab.start("b", voter="never")
     await push(a, TEAM.format(code="one", role="first"), {"first": {"word": "one"}})
     answers = set()

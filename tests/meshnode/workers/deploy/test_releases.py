@@ -141,7 +141,7 @@ async def test_hosts_converge_on_the_releases_that_are_meant_for_them(lab, tmp_p
         "one", building=f"assert not ('/c/' in __file__ and os.path.exists({str(obstacle)!r})), 'no GPU'"
     )
     obstacle.touch()
-    with pytest.raises(AppError, match=r"because of c.*no GPU"):
+    with pytest.raises(AppError, match=r"because of the host c.*no GPU"):
         await push(server, fails_on_c)
     assert await list_releases(server.mesh) == []
     await push(server, fails_on_c, {"one": "state"}, tags={"gpu": "yes"})
@@ -187,6 +187,16 @@ async def test_a_push_is_audited_even_if_its_caller_leaves_right_after_the_switc
         await asyncio.wait([pushing])
     assert pushing.cancelled()
     assert [(one["action"], one["target"]) for one in logs if one["event"] == "audit"] == [("app.push", "unnamed")]
+
+
+@pytest.mark.slow
+async def test_a_change_at_a_follower_returns_once_all_hosts_have_switched(lab):
+    nodes = [await lab.start(name) for name in "abc"]
+    await push(nodes[0], source("one"))
+    await push(nodes[0], source("two"))
+    for revision, node in enumerate(nodes * 2, 3):
+        await roll_back(node)
+        assert [one.mesh.state.machine.releases.revision for one in nodes] == [revision] * 3
 
 
 async def test_a_canceled_push_changes_nothing(lab):
