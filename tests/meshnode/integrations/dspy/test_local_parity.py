@@ -131,7 +131,7 @@ def test_unserializable_result_becomes_a_stand_in_without_a_rerun(
 
 def test_program_with_tools_is_never_hedged(mesh: meshnode.BlockingMesh) -> None:
     assert mesh.remote("acting")(question="x").answer == "unknown"
-    assert mesh._linked()._forwards["acting", False]._limits is NO_HEDGING
+    assert mesh._linked()._forwards["acting", None, False]._limits is NO_HEDGING
 
 
 def test_finished_run_is_not_repeated_whatever_its_outcome(mesh: meshnode.BlockingMesh, model: Model) -> None:
