@@ -51,8 +51,8 @@ class Release(msgspec.Struct, frozen=True, omit_defaults=True):
 
     hosts, tags: restrict where it runs, by host name. is_adopted: a host had it before the mesh knew of it.
     From its build: programs. version: see `Member.app`. timeouts_s: those that programs declare. steps: a digest
-    of each DSPy program's predictors and their fields. packages, requirements: the versions to install, and the
-    identity of the list from which they were resolved.
+    of the predictors and fields of each DSPy program, and of each such role by its path.
+    packages, requirements: the versions to install, and the identity of the list from which they were resolved.
     outdated: for each program, the last version that was promoted before its steps last changed.
     replaced: the releases that ended when it last started. ended_at: None while it is current.
     states: once it has ended, the number of each program's last version, unless that is 0.

@@ -51,7 +51,7 @@ class ReleaseBuilds:
         if not release.skip_build:
             built = replace(built, steps=await build_check.check_builds(workers, states))
         warnings = [] if workers.installed is None or release.packages else list(workers.installed.warnings)
-        roles = {name: [role.program for _, role in leaves(group)] for name, group in workers.pool.ecosystems.items()}
+        roles = {name: [path for path, _ in leaves(group)] for name, group in workers.pool.ecosystems.items()}
         return Built(built, versions, warnings, roles)
 
     def let_go(self, codes: Iterable[Code]) -> None:

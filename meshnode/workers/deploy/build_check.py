@@ -50,7 +50,8 @@ async def check_builds(workers: Workers, states: Mapping[str, Promotion]) -> dic
             raise AppError(f"{error}; {advice}") from None
         for path, role, own in leaf_states(state, group):
             if (pool := workers.roles.pool_of(path)) is not None:
-                steps[role.program] = await _check_build(pool, role.program, to_json(own) if own else None, advice)
+                steps[path] = await _check_build(pool, role.program, to_json(own) if own else None, advice)
+                steps[role.program] = steps[path]
     return {program: digest for program, digest in steps.items() if digest}
 
 

@@ -22,7 +22,7 @@ BUILD_S = 1800.0  # to install an app's packages, load it and build its programs
 class Built(msgspec.Struct, array_like=True, frozen=True):
     """release: with the facts of this host's build. versions: the stored states that it used, unless version 0.
 
-    roles: the programs of each ecosystem's roles.
+    roles: the paths of each ecosystem's roles.
     """
 
     release: Release

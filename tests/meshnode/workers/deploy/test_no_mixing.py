@@ -122,6 +122,19 @@ async def test_a_push_checks_the_state_of_each_role(lab):
         await push(a, team("sorter"), {"sorter": {"demos": [{"text": "taxi"}]}})
 
 
+@pytest.mark.parametrize("skip_build", [False, True])
+async def test_a_role_keeps_its_demos_only_in_a_program_with_the_same_steps(lab, skip_build):
+    def team(program, more=""):
+        declared = f"meshnode.ecosystem('qa', coordinator=lambda inputs: {{}}, sorter={program!r})"
+        return f"{steps(more=more, program=program)}\napp.add({declared})"
+
+    a = await lab.start("a")
+    await push(a, team("sort"), {"sorter": demos("first")}, skip_build=skip_build)
+    with pytest.raises(InvalidInput, match="predictors or fields of 'qa' have changed"):
+        await push(a, team("sort_and_check", SECOND_STEP))
+    assert (await push(a, team("renamed"))).started == [2]
+
+
 async def test_all_roles_of_a_call_run_in_its_release(lab, monkeypatch):
     async def answer(**inputs):
         return (await a.ecosystems.call("qa", inputs))["answer"]
