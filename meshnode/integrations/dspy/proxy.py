@@ -40,7 +40,7 @@ def remote(link: Link, name: str, program: Any = None, kept: KeptPromotion | Non
     Raises AppError (unknown program, or not a dspy.Module) or InvalidInput (`program` has a different structure).
     """
     if isinstance(program, WithNearestDemos):
-        return WithNearestDemos(remote(link, name, program.program, kept), program.index.retrieval)
+        return WithNearestDemos(remote(link, name, program.program), program.index.retrieval)
     module = link.build(name)
     if program is not None and not isinstance(program, dspy.Module):
         if (retrieval := apply_state(module, state_as_json(program), link.known_models())) is not None:
