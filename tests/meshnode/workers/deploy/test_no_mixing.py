@@ -164,6 +164,16 @@ async def test_all_roles_of_a_call_run_in_its_release(lab, monkeypatch):
     assert answers <= {("one",) * 4, ("two",) * 4}
 
 
+async def test_an_ecosystem_that_is_called_as_a_handler_gets_its_promoted_model(lab):
+    a = await lab.start("a", models={"small": {"base": "http://127.0.0.1:9/v1"}})
+    source = (
+        "import meshnode\nfrom meshnode.programs.tasks.observation import current_options\napp = meshnode.App()\n"
+        "app.add(meshnode.ecosystem('qa', coordinator=lambda inputs: {'model': current_options().model}))"
+    )
+    await push(a, source, {"mesh_model": "small"})
+    assert await a.call("a", "qa", {}) == await a.ecosystems.call("qa", {}) == {"model": "small"}
+
+
 @pytest.mark.parametrize("origin", ["own app", "release"])
 async def test_a_remote_program_runs_in_a_release_that_has_its_state(lab, monkeypatch, origin):
     async def answer(program):
